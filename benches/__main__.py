@@ -13,10 +13,8 @@ SUBJECTS = {
     "Kernels and layers": {
         "layer": "kernels.layer",
         "attention": "kernels.attention",
-        "names": "kernels.names",
         "quantize": "kernels.quantize",
         "sparse": "kernels.sparse",
-        "models": "steps.models",
     },
     "GPUs": {
         "gpu": "gpu.main",
@@ -24,14 +22,10 @@ SUBJECTS = {
         "launches": "kernels.launches",
     },
     "Training steps and memory": {
-        "step": "steps.step",
         "trainer": "steps.trainer",
         "families": "steps.families",
-        "encoders": "steps.encoders",
-        "builds": "steps.builds",
         "head": "steps.head",
         "generate": "steps.generate",
-        "threads": "steps.threads",
         "probe": "steps.probe",
         "regroup": "steps.regroup",
         "memory": "steps.memory",

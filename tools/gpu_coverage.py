@@ -14,12 +14,11 @@ PACKAGE = Path(__file__).resolve().parents[1] / "python" / "tsugi_kpool"
 _MODULES = (
     "ops/kinds.py",
     "ops/varlen.py",
-    "backend/frozen/dequantized.py",
     "backend/lora/matmuls.py",
     "models/placement.py",
 )
-_IS_GPU = re.compile(r"is_cuda|on_cuda|== '(cuda|mps|nccl)'|!= 'cpu'|not [\w.]*(is|on)_cpu|in LAUNCHED")
-_IS_CPU = re.compile(r"(?<!not )\b\w+\.is_cpu|== 'cpu'|!= 'cuda'|not in LAUNCHED|not \(?\w+\.is_cuda")
+_IS_GPU = re.compile(r"is_cuda|on_cuda|== '(cuda|mps|nccl)'|!= 'cpu'|not [\w.]*(is|on)_cpu|(?<!not )is_launched")
+_IS_CPU = re.compile(r"(?<!not )\b\w+\.is_cpu|== 'cpu'|!= 'cuda'|not is_launched|not \(?\w+\.is_cuda")
 
 
 def gpu_lines(source: str) -> set[int]:

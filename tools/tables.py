@@ -19,12 +19,6 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
 CHART = ROOT / "docs" / "images" / "families.svg"
 
-DECODERS = {
-    "full": "SmolLM2-135M, 2 × 256 tokens",
-    "long": "1 × 1,024 tokens",
-    "nf4": "2 × 256 tokens in NF4",
-    "1b": "2 layers of Llama-3.2-1B",
-}
 #: The prefix of each CPU's results of ``trainer``.
 TRAINER_CPUS = {
     "Zen 1": "trainer-zen1",
@@ -34,16 +28,6 @@ TRAINER_CPUS = {
     "AMX Xeon": "trainer-amx",
 }
 MIXTURES = {"dense": "dense, Q4_K_M", "qwen3-30b-a3b": "Qwen3-30B-A3B, Q4_K_M", "gpt-oss-20b": "gpt-oss-20b, MXFP4"}
-BUILDS = {"linux": "Linux, native", "wine": "Windows, native", "python": "Linux, pure Python"}
-ENCODERS = {
-    "minilm": "MiniLM, 16 short rows",
-    "bert": "BERT, 16 short rows",
-    "roberta": "RoBERTa, 2 × 256 tokens",
-    "vit": "ViT, 2 images",
-    "gpt2": "GPT-2, 2 × 256 tokens",
-    "t5": "Flan-T5-small, 4 padded rows",
-    "whisper": "Whisper-tiny, 1 recording",
-}
 TASKS = {
     "encoder-10": "77 intents, 770 rows, MiniLM",
     "encoder-all": "77 intents, 10,003 rows, MiniLM",
@@ -154,38 +138,6 @@ def trainer_table() -> str:
     return table(["Step of 337 tokens", "Over eager PEFT", "Over compiled PEFT", "Peak GB (eager, compiled)"], rows)
 
 
-def decoders_table() -> str:
-    rows = []
-    for workload, label in DECODERS.items():
-        result = functools.partial(figure, "step-skylake", workload=workload)
-        speedup = result("speedup", contender="tsugi bfloat16")
-        ours, theirs = (result("peak_mb", contender=each) for each in ("tsugi bfloat16", "peft float32"))
-        rows.append([label, times(speedup), f"{ours:,.0f} ({theirs:,.0f})"])
-    return table(["Decoder and batch", "Speedup", "Peak MB (PEFT)"], rows)
-
-
-def builds_table() -> str:
-    def cell(build: str, case: str) -> str:
-        file = RESULTS / "layers" / f"builds-{build}.json"
-        results = json.loads(file.read_text())["cases"] if file.exists() else []
-        return next((times(result["speedup"]) for result in results if result["case"] == case), "not run")
-
-    rows = [
-        [label, cell(build, "padded"), cell(f"{build}-avx2", "padded"), cell(build, "TRL")]
-        for build, label in BUILDS.items()
-    ]
-    return table(["Build", "Padded step", "The same with AVX2", "TRL on chat rows"], rows)
-
-
-def encoders_table() -> str:
-    contenders = {"As loaded": "as loaded", '`"medium"`': "medium", "bfloat16": "bfloat16"}
-    rows = []
-    for model, label in ENCODERS.items():
-        speedups = (figure("encoders-skylake", "speedup", model=model, contender=each) for each in contenders.values())
-        rows.append([label, *map(times, speedups)])
-    return table(["Model and batch", *contenders], rows)
-
-
 def families(cpu: str = "zen1") -> Families:
     rows = json.loads((RESULTS / "layers" / f"families-{cpu}.json").read_text())["families"]
     return {row.pop("family"): row for row in rows}
@@ -253,16 +205,6 @@ def generation_table() -> str:
         ["Tokens per second", "1 row, merged PEFT", "1 row, llama.cpp", "8 rows, merged PEFT", "8 rows, llama.cpp"],
         rows,
     )
-
-
-def threads_table() -> str:
-    counts = (2, 8, 16, 64)
-    rows = []
-    for tokens in 512, 192:
-        measured = figure("threads", "measured_speedup", tokens=tokens)
-        estimates = (figure("threads", "speedup", tokens=tokens, threads=count) for count in counts)
-        rows.append([str(tokens), times(measured), *map(times, estimates)])
-    return table(["Tokens in a step", "2 threads, measured", *(f"{count}, estimated" for count in counts)], rows)
 
 
 def trigger_table() -> str:
@@ -399,7 +341,7 @@ def tables() -> Iterator[tuple[Path, str]]:
     yield ROOT / "docs" / "operators.md", operators_table()
     yield ROOT / "docs" / "benchmark.md", trainer_table()
     yield ROOT / "docs" / "benchmark.md", mixtures_table()
-    of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table
+    of_layers = families_table, generation_table
     of_sync = workers_table, plans_table, trigger_table, link_table, stragglers_table, straggler_loss_table
     for make in *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:
         yield ROOT / "docs" / "benchmark.md", make()

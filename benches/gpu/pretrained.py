@@ -16,7 +16,7 @@ import tsugi_kpool
 from benches.gpu.results import record
 from benches.gpu.workloads import PRETRAINED
 from benches.steps.precision import draw_rows, share_kept
-from benches.steps.step import text_tokens
+from benches.steps.small_model import text_tokens
 from support.gguf_models import to_gguf
 from support.manual import block_with
 from tsugi_kpool import _native

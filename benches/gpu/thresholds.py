@@ -14,7 +14,7 @@ from benches.gpu.results import record
 from benches.measure import relative_error
 from support.nf4 import to_nf4
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.frozen import dequantized
+from tsugi_kpool.backend.frozen import base_layer
 from tsugi_kpool.backend.lora import linear
 from tsugi_kpool.cli.bench.timing import time_in_turns
 
@@ -93,10 +93,10 @@ def high_ranks(model: str) -> None:
 def few_rows_of_nf4(model: str) -> None:
     peft_model = adapted(model, is_nf4=True)
     for tokens in (4, 32, 128, 512):
-        paths = {"dequantized": 0, "bitsandbytes": _NEVER}
-        compare(pass_of(peft_model, tokens), dequantized, "MIN_ROWS", paths, model=model, tokens=tokens)
+        paths = {"base_layer": 0, "bitsandbytes": _NEVER}
+        compare(pass_of(peft_model, tokens), base_layer, "MIN_ROWS", paths, model=model, tokens=tokens)
         generate = partial(next_logits, peft_model, torch.randint(3, 512, (tokens, 1), device=DEVICE))
-        compare(generate, dequantized, "MIN_ROWS", paths, model=model, tokens=tokens, is_inference=True)
+        compare(generate, base_layer, "MIN_ROWS", paths, model=model, tokens=tokens, is_inference=True)
 
 
 def fixed_cost_of_a_pass(model: str) -> None:

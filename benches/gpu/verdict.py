@@ -6,12 +6,12 @@ import torch
 
 from benches.gpu.results import record
 from tsugi_kpool.cli.bench.families import verify_families
-from tsugi_kpool.ops import selftest_times
+from tsugi_kpool.ops import selftest_families
 
 
 def main() -> None:
     if "--tiny" in sys.argv:
-        selftest_times.TOKENS, selftest_times.WIDTH = 4, 128
+        selftest_families.TOKENS, selftest_families.WIDTH = 4, 128
 
     for family in verify_families(torch.device("cuda", 0)):
         if family.failure:

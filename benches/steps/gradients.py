@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from benches import measure
-from benches.steps.step import text_tokens
+from benches.steps.small_model import text_tokens
 from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import silence_transformers
 

@@ -51,9 +51,8 @@ def gradient(method: str, hidden: Tensor, weight: Tensor, targets: Tensor) -> Te
 
     def per_row(rows: Tensor, labels: Tensor) -> chunks.Chunk:
         if method == "screened":
-            return screening.screened(
-                screening.Head(sparse_head.Dense(weight, frozen.product), None), lambda reason: None, rows, labels
-            )
+            matmul = sparse_head.Matmul(frozen.NativeDense(weight), weight.shape, weight.dtype)
+            return screening.screened(screening.Head(matmul, None), lambda reason: None, rows, labels)
         logits = product(rows, weight)
         of_logits, statistics = loss.softmax_gradient(logits, labels, chunks.SCALE)
         return chunks.Chunk(logits, of_logits, [statistics[:, 0]])

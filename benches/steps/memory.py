@@ -8,6 +8,7 @@ of the real ones, weights of zero, and a tokenizer of bytes. Every token is trai
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,8 +16,9 @@ from typing import Any
 import torch
 
 from benches import measure
-from benches.steps import step
+from benches.steps import small_model
 from support.peak_memory import peak
+from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import silence_transformers
 
 #: The model, whether it is loaded in NF4, the tokens of an example, the compute capability, and the GPU's GiB.
@@ -24,16 +26,26 @@ GPU_CASES = [
     *(("Llama-3.1-8B", True, 32000, capability, 14.7) for capability in (86, 75)),
     *(("Llama-3.2-1B", False, 8192, capability, 5.0) for capability in (86, 75)),
 ]
+#: The rows and the tokens of each, for which the saved activations are counted.
+SHAPE = 2, 256
+
+
+def gradient_of(model: torch.nn.Module, ids: torch.Tensor) -> torch.Tensor:
+    model(input_ids=ids, labels=ids).loss.backward()
+    return torch.cat([each.grad.flatten() for each in model.parameters() if each.grad is not None])
 
 
 def saved_activations() -> Iterator[dict[str, Any]]:
     """Count the bytes that SmolLM2-135M saves without its head, per token, layer and hidden unit."""
-    batch = step.batch_for("full", step.text_tokens())
-    names = ("peft float32", "peft bfloat16", "tsugi bfloat16")
-    contenders = {name: step.Contender.named(name, "full") for name in names}
-    step.check_gradients("full", contenders, batch)
-    for backend in ("peft", "tsugi"):
-        model = contenders[f"{backend} bfloat16"].model
+    ids = small_model.text_tokens()[2000 : 2000 + math.prod(SHAPE)].view(SHAPE)
+    models = {backend: small_model.load(torch.bfloat16) for backend in ("peft", "tsugi")}
+    use_backend(models["tsugi"], "tsugi")
+
+    exact = gradient_of(small_model.load(torch.float32), ids)
+    limit = 1.25 * measure.relative_error(gradient_of(models["peft"], ids), exact) + 0.015  # int8 adds up to 0.013
+    measure.check("tsugi", {"gradient": gradient_of(models["tsugi"], ids)}, {"gradient": exact}, limit)
+
+    for backend, model in models.items():
         weights = {p.untyped_storage().data_ptr() for p in model.parameters()}
         sizes = {}
 
@@ -42,7 +54,7 @@ def saved_activations() -> Iterator[dict[str, Any]]:
             return tensor.detach()
 
         with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
-            hidden = model.get_base_model().model(batch["input_ids"]).last_hidden_state
+            hidden = model.get_base_model().model(ids).last_hidden_state
         saved = sum(size for address, size in sizes.items() if address not in weights)
         yield {"case": f"saved, {backend}", "bytes": saved / hidden.numel() / model.config.num_hidden_layers}
 

@@ -25,7 +25,7 @@ import transformers
 from torch import Tensor
 
 from benches import measure
-from benches.steps import step
+from benches.steps import small_model
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen import quantized
 from tsugi_kpool.backend.frozen.precision import SETTINGS
@@ -61,7 +61,7 @@ def load(options: argparse.Namespace, dtype: torch.dtype, seed: int) -> Any:
 
 def split_text(options: argparse.Namespace) -> tuple[Tensor, Tensor]:
     """Return the training rows and the held-out rows."""
-    tokens, length = step.text_tokens(options.model), options.tokens
+    tokens, length = small_model.text_tokens(options.model), options.tokens
     if options.task == "recall":
         return recall_rows(options, tokens, options.steps, 0), recall_rows(options, tokens, options.held_out or 32, 1)
 
@@ -202,7 +202,7 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
 
 def main(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches precision", description=__doc__)
-    parser.add_argument("--model", default=step.MODEL, help="a causal language model (default: %(default)s)")
+    parser.add_argument("--model", default=small_model.MODEL, help="a causal language model (default: %(default)s)")
     parser.add_argument("--task", choices=LOSSES, default="text", help="default: %(default)s")
     parser.add_argument("--nf4", action="store_true", help="quantize the base model, also for the float32 run")
     parser.add_argument("--dtype", choices=["bfloat16", "float32"], default="bfloat16", help="default: %(default)s")

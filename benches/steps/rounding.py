@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from benches import measure
-from benches.steps import step
+from benches.steps import small_model
 from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import silence_transformers
 
@@ -90,9 +90,9 @@ def describe_shifts(comparison: str, found: Tensor, wanted: Tensor) -> Row:
 
 def log_prob_shifts(rows: int) -> Iterator[Row]:
     """Score short rows of a play in bfloat16, as one batch and one at a time. PEFT in float32 gives the scale."""
-    ids = step.text_tokens().unfold(0, ROW_TOKENS, ROW_TOKENS)[:rows]
-    exact = log_probs(step.load("full", torch.float32).eval(), ids)
-    model = step.load("full", torch.bfloat16).eval()
+    ids = small_model.text_tokens().unfold(0, ROW_TOKENS, ROW_TOKENS)[:rows]
+    exact = log_probs(small_model.load(torch.float32).eval(), ids)
+    model = small_model.load(torch.bfloat16).eval()
     yield describe_shifts("PEFT, bfloat16 over float32", log_probs(model, ids), exact)
 
     use_backend(model, "tsugi")

@@ -4,9 +4,10 @@ A step has chat rows with system prompts of their own, r=16 on all linear layers
 padded batch, and the model as ``from_pretrained`` loads it. PEFT runs in float32 on padding-free rows of about 500
 tokens at most, with logits for only the trained tokens, and "compiled" has its layers under ``torch.compile``.
 Both also run in bfloat16, which is faster on a CPU with instructions for it.
-"release" is the package in the folder ``--release``, with ``packing=True, logits=False``. The contenders take turns on
-the same cores, after a first step whose gradient is compared with that of the first peer. Peak memory is the weights
-and the most that this step adds, including the probes. Each float32 peer needs 11 to 14 GB.
+"release" is the package in the folder ``--release``, with ``packing=True, logits=False``, and "python" is the
+pure Python build. The contenders take turns on the same cores, after a first step whose gradient is compared with that
+of the first peer. Peak memory is the weights and the most that this step adds, including the probes. Each float32 peer
+needs 11 to 14 GB.
 With ``--document``, a step has one row of Hamlet instead, whose second half is trained.
 With ``--gguf``, PEFT gets transformers' ``gguf_file=``, and "decoded" is this package on the same values in bfloat16.
 ``ONEDNN_MAX_CPU_ISA=AVX2 ATEN_CPU_CAPABILITY=avx2 MKL_ENABLE_INSTRUCTIONS=AVX2`` limits all contenders to AVX2.
@@ -15,6 +16,7 @@ With ``--gguf``, PEFT gets transformers' ``gguf_file=``, and "decoded" is this p
 import argparse
 import functools
 import math
+import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
@@ -35,8 +37,8 @@ from tsugi_kpool.cli.peak_memory import peak_memory
 from tsugi_kpool.cli.workload import PLAYS, packaged_text, read
 
 MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
-OURS, RELEASE, DECODED = "tsugi", "release", "decoded"
-PEERS = ("peft", "compiled", "peft-bfloat16", "compiled-bfloat16", RELEASE, DECODED)
+OURS, RELEASE, PYTHON, DECODED = "tsugi", "release", "python", "decoded"
+PEERS = ("peft", "compiled", "peft-bfloat16", "compiled-bfloat16", RELEASE, PYTHON, DECODED)
 #: The largest relative error of a gradient in 16 bits. The rounding of bfloat16 alone makes about a third of that.
 _LIMIT = 0.25
 #: In float32, PEFT accumulates its gradient over passes of about this many tokens, each of which needs 12 MB.
@@ -106,7 +108,7 @@ def load_model(name: str, options: argparse.Namespace) -> peft.PeftModel:
         else:
             getattr(parameter, "blocks", parameter.data).max()  # which reads a mapped weight before memory is measured
 
-    if name in (OURS, DECODED):
+    if name in (OURS, PYTHON, DECODED):
         use_backend(model)
     elif name == RELEASE:
         use_backend(model, packing=True, logits=False)
@@ -133,7 +135,7 @@ def load_step(name: str, options: argparse.Namespace, folder: Path) -> Callable[
 
     def train() -> None:
         optimizer.zero_grad()
-        if name in (OURS, RELEASE, DECODED):
+        if name in (OURS, RELEASE, PYTHON, DECODED):
             trainer.training_step(model, dict(batch))
         else:
             backward_of_peer(model, batch)
@@ -154,8 +156,12 @@ def compare(options: argparse.Namespace, folder: Path, turns: Turns) -> Iterator
     from benches import measure  # which the process of an earlier release cannot import
 
     names = [*options.peers, OURS]
+    packages = {RELEASE: options.release, PYTHON: folder / "pure"}
+    if PYTHON in names:
+        without_library = shutil.ignore_patterns("_native*.so")
+        shutil.copytree(Path(tsugi_kpool.__file__).parent, folder / "pure" / "tsugi_kpool", ignore=without_library)
     for name in names:
-        with mock.patch.object(sys, "path", [str(options.release)] * (name == RELEASE) + sys.path):
+        with mock.patch.object(sys, "path", [str(packages[name]), *sys.path] if name in packages else sys.path):
             turns.add_worker()
 
     results = {}

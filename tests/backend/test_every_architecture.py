@@ -91,7 +91,7 @@ def assert_report_agrees_with_the_profiler(model, batch, options):
     for name, (operator, per_call) in OPERATORS.items():
         assert ran[f"tsugi::{operator}"] == per_call * counted[name], f"{name}\n{report}"
         assert report.rewrites.get(name) != "" or counted[name], name
-    assert counted["grouped projections"] <= ran["_Group"]
+    assert counted["grouped projections"] <= ran["_LoraLayers"]
     assert report.fast_calls + sum(each.fast_calls for each in report.frozen) >= ran["tsugi::_lora_apply"]
 
 

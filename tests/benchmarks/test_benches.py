@@ -25,7 +25,6 @@ SMALL = {
     "attention": ["--tokens", "16", "--dtypes", "float32", "--seconds", "0.01"],
     "sparse": ["--numel", "100000", "--seconds", "0.01"],
     "layer": ["--tokens", "2", "--adapters", "1", "2", "--dtypes", "float32", "--features", "32", "--seconds", "0.01"],
-    "models": ["--families", "Llama", "--variants", "DoRA", "--tokens", "8", "--seconds", "0.01"],
     "families": ["--families", "Granite-4-H-350M", "--lengths", "12", "5", "--rounds", "1"],
     "quantize": ["--shape", "64", "128", "--seconds", "0.01"],
     "launches": ["--adapters", "1", "--seconds", "0.01"],
@@ -146,35 +145,6 @@ def test_link_benchmark_resumes(tmp_path, capsys):
     with pytest.raises(SystemExit):
         benches.main([*arguments, "no communication", "--steps", "3"])
     assert "has runs with" in capsys.readouterr().err
-
-
-@pytest.mark.sample(1, of="slow benchmarks")
-@pytest.mark.long("compiles a library, and starts a process")
-@pytest.mark.skipif(sys.platform != "linux", reason="preloads a library")
-def test_thread_estimate_has_parallel_regions_and_equal_gradients(tmp_path):
-    assert benches.main(["threads", "--layers", "1", "--rounds", "1", "--json", str(tmp_path / "out.json")]) == 0
-    rows = json.loads((tmp_path / "out.json").read_text())["rows"]
-    assert [row["threads"] for row in rows if row.get("regions")] == [2, 8, 16, 64] * 2
-    assert sum("measured_speedup" in row for row in rows) == 2
-
-
-@pytest.mark.long("loads a pretrained model")
-@pytest.mark.exhaustive
-def test_encoder_benchmark_checks_its_gradients(tmp_path):
-    arguments = [
-        "--models",
-        "minilm",
-        "--contenders",
-        "as loaded",
-        "--seconds",
-        "0",
-        "--json",
-        str(tmp_path / "out.json"),
-    ]
-    assert benches.main(["encoders", *arguments]) == 0
-    *peers, ours = json.loads((tmp_path / "out.json").read_text())["rows"]
-    assert [peer["contender"] for peer in peers] == ["PEFT", "PEFT split"]
-    assert 0 < ours["gradient_error"] < 1e-3
 
 
 @pytest.mark.sample(1)

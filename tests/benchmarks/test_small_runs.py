@@ -32,7 +32,6 @@ RUNS = [
     Run("straggler-loss --stalls frequent --steps 3 --seeds 0", r"variance trigger \| frequent \| 0 \| \d"),
     Run("pool-stalls --tasks regression --stalls frequent --steps 20", r"regression \| frequent \| 0 \| -?\d"),
     Run("gradients --models GPT-2 --tokens 32", r"GPT-2 \| 32 \| \d"),
-    Run("builds --rounds 1", r"case TRL, speedup \d"),
     Run(
         "documents {folder}/affre.txt --model HuggingFaceTB/SmolLM2-135M-Instruct --max-steps 2",
         r"affre prompt .*'direct': '\d+ of 20'",
@@ -58,7 +57,7 @@ RUNS = [
         r"CPU, .* resident_gb \d",
         "peak = bench.peak\n"
         "bench.peak = lambda name, nf4, tokens, *gpu: peak('tiny', nf4, 128, *gpu)\n"
-        "bench.step.SHAPES['full'] = 2, 32\n"
+        "bench.SHAPE = 2, 32\n"
         "del bench.GPU_CASES[1:]",
     ),
     Run(
@@ -67,7 +66,6 @@ RUNS = [
         "models, bench.LENGTH = bench.mixture_files.MODELS, 32\n"
         "for name in models: models[name] = models[name]._replace(width=256, inner=256, vocabulary=49_152)",
     ),
-    Run("names --adapters 2 --tokens 2 --features 128 --new-tokens 2 --seconds 0", r"new_tokens 2, .*_ours \d"),
     Run(
         "ollama-model --model HuggingFaceTB/SmolLM2-135M-Instruct --max-steps 2 --tokens 8",
         r"same_prompts: True\nprompts_as_trained: True",
@@ -82,19 +80,17 @@ RUNS = [
     Run("sft --rows 16 --contenders 'trl float32' manual", r"manual, .* held_out \d", "bench.HELD_OUT = 4"),
     Run(f"sft --method dpo --rows 16 --steps 2 {TRL}", r"tsugi, .* over_fastest_trl \d"),
     Run(f"sft --method grpo --rows 2 --steps 2 {TRL}", r"tsugi, .* over_fastest_trl \d"),
-    Run("step --workloads short gemm --no-compile --seconds 0", r"gemm, contender tsugi bfloat16, .*speedup \d"),
     Run("step-cost tiny,16,512 --capabilities 80 --rounds 1 --contenders unfused train", r"train.*\d"),
     Run("users --tasks text --methods 'in parts' --steps 2 --seeds 0", r"text \| 2 \| in parts \|.*\| \d\.\d{3} "),
     Run("workers --tasks chat --groups '2 workers' --seeds 1", r"chat \| 2 workers \| \d", "bench.CHAT_ROWS = 48"),
 ]
 #: The tests that run the other benchmarks.
 OTHERS = {
-    "test_benchmark_writes_results_and_hardware": "attention families launches layer models quantize sparse",
+    "test_benchmark_writes_results_and_hardware": "attention families launches layer quantize sparse",
     "test_benchmark_of_a_large_model_runs_on_a_tiny_one": "needs trainer",
     "test_ablation_trains_on_real_ranks": "ablation",
     "test_command_stores_the_differences_from_llm_int8_and_between_batches": "rounding",
     "test_each_kind_of_task_is_trained_and_scored": "tasks",
-    "test_encoder_benchmark_checks_its_gradients": "encoders",
     "test_large_writes_a_model_that_opens": "large",
     "test_link_benchmark_resumes": "link",
     "test_ollama_library_trains": "ollama-library",
@@ -102,7 +98,6 @@ OTHERS = {
     "test_scores_trains_each_contender": "scores",
     "test_sets_and_numbers_are_scored": "targets",
     "test_a_stage_runs_on_the_stand_in_and_stores_the_hash_of_the_kernels": "gpu",
-    "test_thread_estimate_has_parallel_regions_and_equal_gradients": "threads",
     "test_train_and_its_peers_are_scored": "classifiers",
     "test_trigger_benchmark_trains_every_method": "trigger",
 }

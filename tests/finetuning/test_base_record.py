@@ -23,8 +23,8 @@ from support.gguf_models import add_to_store, save_gguf, to_gguf
 from support.pool_models import pool_model
 from tsugi_kpool import FinetuneConfig, load_gguf
 from tsugi_kpool.__main__ import main
+from tsugi_kpool.base_record import LENGTH, RECORD, BaseRecord, base_difference
 from tsugi_kpool.comm.base_model import describe_base, sampled_row
-from tsugi_kpool.comm.base_record import LENGTH, RECORD, BaseRecord, base_difference
 from tsugi_kpool.finetuning.gguf.read.location import locate
 from tsugi_kpool.finetuning.gguf.write.adapter import read_factors
 from tsugi_kpool.finetuning.gguf.write.requantized import Requantized

@@ -20,7 +20,7 @@ from support.published_files import errors_in_llama_cpp, write_published
 from tsugi_kpool import FinetuneConfig, FinetuneError, finetune, load_gguf, use_backend
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.backend.frozen.expert_weight import ExpertWeight
-from tsugi_kpool.comm.base_record import BaseRecord, base_difference
+from tsugi_kpool.base_record import BaseRecord, base_difference
 from tsugi_kpool.finetuning.gguf.errors import UnsupportedError
 from tsugi_kpool.finetuning.gguf.read.file import GgufFile, StoredTensor
 from tsugi_kpool.finetuning.gguf.write import requantized

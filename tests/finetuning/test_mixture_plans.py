@@ -19,6 +19,7 @@ from tsugi_kpool.data.tokens.encoder import Tokens
 from tsugi_kpool.finetuning.console import Console
 from tsugi_kpool.finetuning.folder import with_run_format
 from tsugi_kpool.finetuning.models import batches, memory, shape
+from tsugi_kpool.finetuning.models.base_weights import weights_of
 from tsugi_kpool.finetuning.planning import duration, footprint, growth, needs
 from tsugi_kpool.finetuning.planning.plan import make_plan
 from tsugi_kpool.finetuning.reading import read_data
@@ -78,7 +79,7 @@ def test_trained_parameters_are_foreseen(family, targets):
 
 def test_experts_take_four_and_a_half_bits_in_nf4(large):
     plan = plan_of(large, load_in_4bit=True)
-    weights = footprint._weight_bytes(plan, plan.source.shape, torch.bfloat16, torch.device("cpu"))
+    weights = weights_of(plan.source).nbytes(plan.config, torch.device("cpu"), torch.bfloat16)
     assert weights == pytest.approx(29e9 * 4.5 / 8 + 0.9e9 * 0.516 + 0.32e9 * 2, rel=0.01)
 
 

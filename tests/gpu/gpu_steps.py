@@ -31,13 +31,13 @@ LEAN = dict(packing=True, logits=False)
 _USUAL = {
     "rewrites.base.grants.MIN_ELEMENTS": 0,
     "rewrites.head.loss._MIN_LOGITS": 0,
-    "frozen.dequantized.MIN_ROWS": 32,
+    "frozen.base_layer.MIN_ROWS": 32,
 }
 _LARGE = {
     "core.recompute._MIN_ELEMENTS": 0,
     "rewrites.layers.mlp.MAX_ELEMENTS": 2**13,
     "rewrites.head.chunked.chunk_rows": lambda *_: 24,
-    "lora.shared_input._WORTH_IT": 0,
+    "lora.chain.MIN_ELEMENTS": 0,
     "lora.linear._SHORT": 0,
 }
 

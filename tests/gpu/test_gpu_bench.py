@@ -1,5 +1,6 @@
 """``tsugi-kpool bench --verify`` on a GPU, as the issue template asks for it."""
 
+import dataclasses
 import json
 import os
 import platform
@@ -22,8 +23,12 @@ from tsugi_kpool.ops import selftest_families, selftest_times
 def test_the_report_has_every_family_and_no_names(selection, monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(timing, "_MAX_ROUNDS", 1)
     monkeypatch.setattr(limits, "_MATMUL_S", 0)
-    for name, value in dict(TOKENS=4, WIDTH=128, _ROUNDS=1, _PATHS={"gated": [(torch.float16,)]}).items():
-        monkeypatch.setattr(selftest_times, name, value)
+    monkeypatch.setattr(selftest_times, "_ROUNDS", 1)
+    monkeypatch.setattr(selftest_families, "TOKENS", 4)
+    monkeypatch.setattr(selftest_families, "WIDTH", 128)
+    for name, family in selftest_families.FAMILIES.items():
+        paths = [(torch.float16,)] * (name == "gated")
+        monkeypatch.setitem(selftest_families.FAMILIES, name, dataclasses.replace(family, paths=paths))
 
     assert main(["bench", "--verify", "--sizes", "tiny", "--json", "report.json", *selection]) == 0
     text = (tmp_path / "report.json").read_text()

@@ -22,8 +22,8 @@ from tsugi_kpool import FinetuneConfig, finetune, load_gguf, use_backend
 from tsugi_kpool.backend.frozen import gguf_weight
 from tsugi_kpool.backend.frozen.gguf_blocks import TORCH_FORMATS
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
+from tsugi_kpool.base_record import BaseRecord
 from tsugi_kpool.comm.base_model import describe_base
-from tsugi_kpool.comm.base_record import BaseRecord
 from tsugi_kpool.finetuning.models import decoding
 
 #: A block of the K formats has 256 values.

@@ -13,7 +13,7 @@ from torch import nn
 from gpu_steps import HALF, assert_as_close_as_peft, once_as, only_as, quantize, trained, worst_error
 from observed import IS_STAND_IN, calls, has_called
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.frozen import dequantized
+from tsugi_kpool.backend.frozen import base_layer
 from tsugi_kpool.backend.rewrites.base.layout import Layout
 from tsugi_kpool.backend.rewrites.layers import norm
 from tsugi_kpool.ops import kinds, selftest_families, varlen
@@ -95,7 +95,7 @@ def test_output_does_not_depend_on_grad_mode(adapters, dropout):
 
 
 @pytest.mark.parametrize("needs_grad", [False, True])
-def test_4bit_layer_is_dequantized_for_each_pass_and_never_saved(monkeypatch, needs_grad):
+def test_4bit_layer_is_base_layer_for_each_pass_and_never_saved(monkeypatch, needs_grad):
     use_backend(model := layers("nf4")[0], "tsugi")
     dequantize, made, saved = bnb.functional.dequantize_4bit, [], []
     monkeypatch.setattr(bnb.functional, "dequantize_4bit", lambda *args: made.append(dequantize(*args)) or made[-1])
@@ -107,8 +107,8 @@ def test_4bit_layer_is_dequantized_for_each_pass_and_never_saved(monkeypatch, ne
 
 def test_4bit_layer_that_computes_in_another_dtype_is_called():
     layer, x = layers("nf4")[0].base_model.model[0].base_layer, torch.ones(3, 64, device="cuda")
-    assert dequantized.read_weight(layer, x.to(HALF)) is not None
-    assert dequantized.read_weight(layer, x) is None
+    assert base_layer.read_quantized(layer, x.to(HALF)) is not None
+    assert base_layer.read_quantized(layer, x) is None
 
 
 @once_as(80)

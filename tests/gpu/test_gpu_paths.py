@@ -10,7 +10,7 @@ from observed import calls, has_called
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.core.plan import has_kernels
 from tsugi_kpool.ops import selftest
-from tsugi_kpool.ops.grouped import Factors, grouped_linear
+from tsugi_kpool.ops.experts import grouped_linear
 
 pytestmark = only_as(80, 90)
 DEVICE = torch.device("cuda", 0)
@@ -75,7 +75,7 @@ def test_experts_accumulate_onto_the_frozen_gradient(is_twice):
 
     def ours(tokens, a, b):
         indices = rows.cuda()
-        return grouped_linear(tokens[indices], weight.cuda(), ends.cuda(), Factors([a], [b], [2.0]), tokens, indices)
+        return grouped_linear(tokens[indices], weight.cuda(), ends.cuda(), [a], [b], [2.0], tokens, indices)
 
     wanted = gradients(by_torch, trained(leaves))
     assert worst_error(gradients(ours, trained(leaves.cuda())), wanted) < 1e-4

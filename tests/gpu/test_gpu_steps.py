@@ -18,8 +18,7 @@ from gpu_steps import (
 )
 from observed import IS_STAND_IN, calls, has_called
 from tsugi_kpool import check_backend, use_backend
-from tsugi_kpool.backend.frozen import dequantized
-from tsugi_kpool.backend.lora import group, linear
+from tsugi_kpool.backend.lora import linear, matmuls
 from tsugi_kpool.backend.rewrites import reading
 from tsugi_kpool.backend.rewrites.base import lengths
 from tsugi_kpool.backend.rewrites.head import loss
@@ -142,7 +141,7 @@ FAULTS = {
     "the causal mask of a shared prefix": ("QLoRA with prefixes", (varlen, "_CAUSAL_FROM_BOTTOM_RIGHT", 1)),
     "a lost bias of NF4": (
         "QLoRA with prefixes",
-        changing_result(dequantized, "read_weight", lambda r: r and (r[0], None)),
+        changing_result(linear, "read_quantized", lambda r: r and r._replace(bias=None)),
     ),
     "the order of repeated keys": (
         "the one line",
@@ -150,7 +149,7 @@ FAULTS = {
     ),
     "2% in addmm's dA": (
         "the one line",
-        changing_result(group.Matmuls, "backward", lambda r: (r[0], 1.02 * r[1], r[2])),
+        changing_result(matmuls.Matmuls, "backward", lambda r: r._replace(A=[1.02 * r.A[0]])),
     ),
     "one row of the loss": ("the one line", changing_result(loss, "_weigh_rows", lambda r: torch.cat([r[:-1], r[:1]]))),
     "2% in torch's norm": ("the one line", changing_result(norm, "_by_torch", lambda r: 1.02 * r if r.is_cuda else r)),

@@ -11,7 +11,7 @@ import torch
 from support.cases import DTYPES, EXPERT_CASES, ExpertCase, expert_arguments
 from test_ops import assert_same_with_any_threads, check
 from tsugi_kpool import ops, reference
-from tsugi_kpool.ops.experts import add_onto, lora_experts_onto
+from tsugi_kpool.ops.experts import lora_experts_onto
 
 dtypes = pytest.mark.parametrize("dtype, adapter_dtype", DTYPES, ids=lambda d: str(d).removeprefix("torch."))
 cases = pytest.mark.parametrize("case", EXPERT_CASES, ids=str)
@@ -229,7 +229,7 @@ def test_in_place_writes_only_y(rows):
         wide = torch.full((rows, 32), 7.0)
         for y in (wide[:, ::2], torch.empty(16, rows).t()):
             y.copy_(args.base)
-            add_onto(y, args.x, args.ends, args.A, args.B, args.scaling)
+            lora_experts_onto(y, args.x, args.ends, args.A, args.B, args.scaling)
             torch.testing.assert_close(y, expected)
         assert (wide[:, 1::2] == 7.0).all()
 

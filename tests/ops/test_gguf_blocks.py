@@ -15,7 +15,7 @@ from tsugi_kpool.backend.frozen import gguf_weight
 from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS, TORCH_FORMATS, decode
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 from tsugi_kpool.backend.frozen.quantizer import nf4_blocks
-from tsugi_kpool.ops.quantized import quantized_linear
+from tsugi_kpool.ops.frozen import Blocks, Precision
 
 
 def weights(format, rows=203, dtype=torch.float32):
@@ -100,7 +100,7 @@ def test_every_kernel_multiplies_in_both_passes(format, dtype, rounding):
     weight, values = weights(format)
     for tokens, int8, bound in [(1, "off", rounding), (5, "off", rounding), (45, "off", rounding), (131, "all", 0.03)]:
         x = torch.randn(tokens, weight.shape[1], dtype=dtype, requires_grad=True)
-        y = quantized_linear(x, [weight.blocks], None, weight.sizes, (True, int8))
+        y = Blocks([weight.blocks], weight.sizes, format).forward(x, None, Precision(int8, allows_int16=True))
         y.backward(grad := torch.randn_like(y))
         assert error(y, x.float() @ values.T) < bound and error(x.grad, grad.float() @ values) < bound
 
@@ -149,4 +149,4 @@ def test_a_module_is_cast_and_pickled_but_not_changed():
 )
 def test_wrong_sizes_are_refused(sizes, message):
     with pytest.raises((RuntimeError, ValueError), match=message):
-        quantized_linear(torch.ones(1, sizes[1]), [random_blocks("Q4_K", 2, 256)], None, sizes, (False, "off"))
+        Blocks([random_blocks("Q4_K", 2, 256)], sizes, "Q4_K").forward(torch.ones(1, sizes[1]))

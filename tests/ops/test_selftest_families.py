@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 import torch
 
-from tsugi_kpool.ops import selftest_families, selftest_passes
+from tsugi_kpool.ops import selftest_families
 from tsugi_kpool.ops.selftest_cases import Verdict
 
 CPU = torch.device("cpu")
@@ -33,5 +33,5 @@ def test_each_result_is_checked(family, monkeypatch):
 
 def test_the_timed_lora_kernels_and_matmuls_do_the_same_work():
     inputs = [torch.randn(shape) for shape in ((9, 24), (9, 32), (9, 24), (4, 32), (24, 4))]
-    found = selftest_passes.lora(*inputs)
-    torch.testing.assert_close(found, selftest_passes.lora_by_torch(*inputs), atol=1e-3, rtol=1e-4)
+    found = selftest_families.lora(*inputs)
+    torch.testing.assert_close(found, selftest_families.lora_by_torch(*inputs), atol=1e-3, rtol=1e-4)

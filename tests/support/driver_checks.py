@@ -182,7 +182,7 @@ def check_the_self_tests_launch_every_other_kernel():
 
 def check_the_self_test_times_each_path_with_a_margin():
     device, right = torch.device("cuda:0"), selftest_cases.Verdict(None, True)
-    assert {timing[1:] for timing in selftest_times.time_family(device, "LoRA")} == {(1e-3, 1e-3)}
+    assert {timing[1:] for timing in selftest_families.time_family(device, "LoRA")} == {(1e-3, 1e-3)}
 
     def seconds(function, inputs):
         is_ours = getattr(function, "func", function).__name__ in ("lora", "gated", "rope", "loss")
@@ -197,7 +197,7 @@ def check_the_self_test_times_each_path_with_a_margin():
 
 
 def check_the_self_test_times_the_kernels_of_a_step_in_bfloat16():
-    timed = {one[0] for one in launches(lambda: [*selftest_times.time_family(torch.device("cuda:0"), "LoRA")])}
+    timed = {one[0] for one in launches(lambda: [*selftest_families.time_family(torch.device("cuda:0"), "LoRA")])}
     planned = _native.kernel_launches(8192, 4096, 4096, [16], 0.0, True, 132, 228 * 1024)
     assert {name for name, *_ in planned} <= timed and not any("_f16_f32" in name for name in timed)
 

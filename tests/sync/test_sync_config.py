@@ -76,7 +76,7 @@ def run(rank, config):
     with attach(model, optimizer=optimizer, config=config) as sync:
         train(sync, model, optimizer, 4, rank)
         flushed = sync.flush()
-        return trained(model), sync.state_dict()["checksum"], flushed
+        return trained(model), flushed
 
 
 def different(rank):
@@ -89,8 +89,8 @@ def different(rank):
 def test_two_ranks_end_equal_and_name_a_setting_that_differs():
     config = SyncConfig(num_fragments=2, fragments_per_sync=1, overlap=False, wire_dtype="int8")
     results = together(2, {"same": (run, config), "different": (different,)})
-    (weights, checksum, flushed), (other_weights, other_checksum, _) = results["same"]
-    assert torch.equal(weights, other_weights) and checksum == other_checksum
+    (weights, flushed), (other_weights, _) = results["same"]
+    assert torch.equal(weights, other_weights)
     assert flushed == [AggregationDecision(i, True, math.inf, "fire_flush") for i in (0, 1)]
     assert "differ in fragments_per_sync: rank 0 has 1, rank 1 has 2" in results["different"][0]
     assert "max_mbit_s" not in results["different"][0]

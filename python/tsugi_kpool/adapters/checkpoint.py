@@ -23,7 +23,7 @@ from peft.utils.other import get_pattern_key
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from ..comm.base_record import RECORD, BaseRecord
+from ..base_record import RECORD, BaseRecord
 from ..util.texts import first_line
 from .config import read_config
 from .export_config import check_fields, check_initialization

@@ -4,7 +4,7 @@ import itertools
 import re
 from collections import defaultdict
 
-from ..comm.base_record import RECORD, base_difference
+from ..base_record import RECORD, base_difference
 from .checkpoint import FUSED_EXPERTS, SINGLE_EXPERT, Adapter, Layer, is_targeted
 
 _RESAVE = "Load each adapter onto the same model with PeftModel.from_pretrained, save it again and merge the copies"

@@ -9,7 +9,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from ..backend.report.backend_report import aligned, html_table
-from ..comm.base_record import RECORD, BaseRecord
+from ..base_record import RECORD, BaseRecord
 from ..util.warn import warn_user
 from .engines import limitations
 from .factors import Factors

@@ -17,7 +17,7 @@ from .core.calls import CALLS, Calls
 from .core.plan import LINEAR, Plan, class_name, original_class
 from .core.refusal import Refusal
 from .frozen.dense import linear_forward
-from .lora import projections
+from .lora import linear
 from .lora.kinds import KINDS, SUBCLASSES, Kind
 from .lora.rows import XLORA, xlora_of
 from .report.inspection import replaced_reason
@@ -39,7 +39,7 @@ def _accelerated_methods(peft_class: Any, kind: Kind) -> tuple[Callable[..., Ten
         calls = self.__dict__.get(CALLS)
         if calls is None:
             return peft_class.forward(self, x, *args, **kwargs)
-        if not (args or kwargs or _is_compiling()) and (shared := projections.current.shared) is not None:
+        if not (args or kwargs or _is_compiling()) and (shared := linear.current.shared) is not None:
             if (output := shared.output_of(self, x)) is not None:
                 calls.fast += 1
                 return output

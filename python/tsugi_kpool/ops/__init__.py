@@ -33,7 +33,7 @@ from torch._subclasses.fake_tensor import is_fake
 from torch.utils._pytree import tree_map_only
 
 from ..util import system
-from . import autocast, autograd, experts, fakes, fallback, reference, selftest
+from . import autocast, autograd, experts, fakes, fallback, lora, reference, selftest
 
 __all__ = [
     "available",
@@ -96,7 +96,7 @@ def require_native(what: str) -> None:
 _Function = TypeVar("_Function", bound=Callable)
 _PORTABLE: set[str] = set()
 #: The modules whose kernels the wrappers call in eager mode.
-_eager = fallback if is_pure_python() else autograd
+_eager = fallback if is_pure_python() else lora
 _eager_experts = fallback if is_pure_python() else experts
 _HAS_CUDA = available() and torch._C._dispatch_has_kernel_for_dispatch_key("tsugi::wire_pack", "CUDA")
 
@@ -417,8 +417,9 @@ def _register() -> torch.library.Library:
 
     # lora_linear for the backend, which alone may allow int8.
     arguments = str(torch.ops.tsugi.lora_linear.default._schema).partition("(")[2].replace(")", ', str int8="off")')
-    library.impl(library.define(f"_lora_linear({arguments}"), autograd.lora_linear, "CompositeImplicitAutograd")
-    differentiated = autograd.KERNELS | {"lora_experts": experts.lora_experts}
+    library.impl(library.define(f"_lora_linear({arguments}"), lora.lora_linear, "CompositeImplicitAutograd")
+    differentiated = autograd.KERNELS | {"lora_linear": lora.lora_linear, "lora_delta": lora.lora_delta}
+    differentiated["lora_experts"] = experts.lora_experts
     for name in sorted({*OPERATIONS, *fakes.SHAPES}):
         op = getattr(torch.ops.tsugi, name).default
         if name in MEASUREMENTS or name.startswith("_"):

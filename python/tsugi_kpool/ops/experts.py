@@ -1,63 +1,145 @@
-"""Autograd kernel of ``lora_experts``."""
+"""``lora_experts`` on the autograd node of LoRA layers, alone or together with the experts' frozen matmul."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from . import autograd, fakes
+from . import fakes
+from .autograd import (
+    are_lists,
+    below_autograd,
+    in_dispatch_mode,
+    native,
+    overload,
+    refuse_grad,
+    transformed,
+    wants_grad,
+)
+from .frozen import FrozenWeight, Precision
+from .lora import NO_NEED, Engine, Gradients, Group, Layer, Need, compute
 
 
-class _LoraExperts(autograd._LoraApply):
-    """Computes (y, h) for ``lora_experts``, with the saved tensors and the backward pass of ``lora_delta``.
+@dataclass(slots=True)
+class _GroupedWeight(FrozenWeight):
+    """[E, I, O], for the rows of x that end at ``ends``."""
 
-    ``settings`` is (scaling, dropout_p, K, in_place, rows). If x is ``tokens[rows]``, ``tokens`` is saved instead of x,
-    which repeats each token once per expert.
-    """
+    tensor: Tensor
+    ends: Tensor
 
-    @staticmethod
-    def forward(ctx, base, x, ends, tokens, rng, row_weights, settings, *adapters):
-        scaling, dropout_p, count, in_place, ctx.rows = settings
-        A, B = adapters[:count], adapters[count:]
-        if in_place:
-            y = base.detach()  # the same storage with a separate autograd history
-            h = add_onto(y, x, ends, A, B, scaling)
-        else:
-            args = (base, x, ends, A, B, scaling, dropout_p, rng, row_weights, ctx.needs_input_grad[5])
-            native = torch.ops.tsugi._lora_experts_apply.default
-            try:
-                y, h = autograd.below_autograd(native, *args)
-            except NotImplementedError:  # from a tensor subclass, whose message has only the internal operator name
-                fakes.refusal(native)(*args)
-        kept = x if ctx.rows is None else tokens
-        autograd._LoraApply._keep(ctx, kept, h, ends, rng, row_weights, settings, adapters, is_moe=True)
-        return y, h
+    def multiply(self, x: Tensor, bias: Tensor | None, is_backward: bool, precision: Precision) -> Tensor:
+        if is_backward:
+            return torch._grouped_mm(x.contiguous(), self.tensor.mT, offs=self.ends)
+        return torch._grouped_mm(x, self.tensor, offs=self.ends)
 
 
-def lora_experts(base, x, ends, A, B, scaling, dropout_p=0.0, rng=None, row_weights=None):
-    if autograd.wants_grad(scaling):
-        autograd.refuse_grad("lora_experts", None, scaling)
-    args = (base, x, ends, A, B, scaling, dropout_p, rng, row_weights)
-    if autograd.transformed():
-        return fakes.composed(torch.ops.tsugi.lora_experts.default)(*args)
-    tensors = isinstance(base, Tensor) and isinstance(ends, Tensor)
-    if not (autograd.wants_grad(base, x, A, B, row_weights) and autograd.are_lists(A, B) and tensors):
-        return autograd.below_autograd(torch.ops.tsugi.lora_experts.default, *args)
-    settings = scaling, dropout_p, len(A), False, None
-    return _LoraExperts.apply(base, x, ends, None, rng, row_weights, settings, *A, *B)[0]
+@dataclass
+class _Experts(Engine):
+    #: Whether the adapters are added to the base output itself.
+    is_in_place: bool
+
+    def forward(self, x: Tensor, layer: Layer, need: Need = NO_NEED) -> tuple[Tensor, Tensor, Layer]:
+        operands = x, layer.ends, layer.A, layer.B, layer.scaling
+        if self.is_in_place:
+            # detach() gives the same storage a separate autograd history.
+            y = layer.weight.forward(x) if layer.base is None else layer.base.detach()  # type: ignore[union-attr]
+            h = below_autograd(overload("_lora_experts_add_"), y, *operands)
+            torch.autograd.graph.increment_version(y)
+            return y, h, layer
+
+        arguments = layer.base, *operands, layer.dropout_p, layer.rng, layer.row_weights, need.row_weights
+        try:
+            y, h = below_autograd(overload("_lora_experts_apply"), *arguments)
+        except NotImplementedError:  # from a tensor subclass, whose message has only the internal operator's name
+            fakes.refusal(overload("_lora_experts_apply"))(*arguments)
+        return y, h, layer
+
+    def backward(self, grad: Tensor, x: Tensor, h: Tensor, layer: Layer, need: Need, dx: Tensor | None) -> Gradients:
+        operands = x, h, layer.ends, layer.A, layer.B, layer.scaling
+        if layer.weight is not None:
+            # Adding two gradients of x would take three more passes over the routed rows.
+            grad = grad.contiguous()
+            dx = layer.weight.backward(grad)
+            dA, dB = native(overload("_lora_experts_backward_onto_"), dx, grad, *operands, need.A, need.B)
+            return Gradients(dx, dA, dB)
+
+        wanted = need.x, need.A, need.B, layer.row_weights, need.row_weights
+        dropout = layer.dropout_p, layer.rng
+        dx, dA, dB, dw = native(overload("_lora_experts_backward"), grad, *operands, *dropout, *wanted)
+        return Gradients(dx if need.x else None, dA, dB, dw[0] if need.row_weights else None)
 
 
-def lora_experts_onto(y, x, ends, A, B, scaling, tokens=None, rows=None):
+_COPYING, _IN_PLACE = _Experts(is_in_place=False), _Experts(is_in_place=True)
+
+
+def lora_experts(
+    base: Tensor,
+    x: Tensor,
+    ends: Tensor,
+    A: Sequence[Tensor],
+    B: Sequence[Tensor],
+    scaling: Sequence[float],
+    dropout_p: float = 0.0,
+    rng: Tensor | None = None,
+    row_weights: Tensor | None = None,
+) -> Tensor:
+    """The autograd kernel of the public operator."""
+    if wants_grad(scaling):
+        refuse_grad("lora_experts", None, scaling)
+    arguments = base, x, ends, A, B, scaling, dropout_p, rng, row_weights
+    if transformed():
+        return fakes.composed(overload("lora_experts"))(*arguments)
+
+    are_tensors = isinstance(base, Tensor) and isinstance(ends, Tensor)
+    if not (wants_grad(base, x, A, B, row_weights) and are_lists(A, B) and are_tensors):
+        return below_autograd(overload("lora_experts"), *arguments)
+    layer = Layer(A, B, scaling, dropout_p, rng, row_weights, base=base, ends=ends)
+    return compute(x, Group(_COPYING, [layer]))[0]
+
+
+def lora_experts_onto(
+    y: Tensor,
+    x: Tensor,
+    ends: Tensor,
+    A: Sequence[Tensor],
+    B: Sequence[Tensor],
+    scaling: Sequence[float],
+    tokens: Tensor | None = None,
+    rows: Tensor | None = None,
+) -> Tensor:
     """Compute ``lora_experts`` in place on a fresh, unshared matmul output y. With ``rows``, x is tokens[rows]."""
-    if autograd.transformed() or autograd.in_dispatch_mode():
+    if transformed() or in_dispatch_mode():
         return lora_experts(y, x, ends, A, B, scaling)
-    if autograd.wants_grad(y, x, A, B):
-        tokens = None if rows is None else tokens
-        return _LoraExperts.apply(y, x, ends, tokens, None, None, (scaling, 0.0, len(A), True, rows), *A, *B)[0]
-    add_onto(y, x, ends, A, B, scaling)
-    return y
+    layer = Layer(A, B, scaling, base=y, ends=ends)
+    if not wants_grad(y, x, A, B):
+        _IN_PLACE.forward(x, layer)
+        return y
+    return _in_place(x, layer, tokens, rows)
 
 
-def add_onto(y, x, ends, A, B, scaling):
-    """Update y in place below autograd, bump its version counter and return h."""
-    h = autograd.below_autograd(torch.ops.tsugi._lora_experts_add_.default, y, x, ends, A, B, scaling)
-    torch.autograd.graph.increment_version(y)
-    return h
+def can_accumulate(x: Tensor, weight: Tensor) -> bool:
+    """Return whether :func:`grouped_linear` takes this input and this weight."""
+    is_usual = x.is_cuda and x.ndim == 2 and x.dtype is weight.dtype and not weight.requires_grad
+    return is_usual and wants_grad(x) and not (transformed() or in_dispatch_mode())
+
+
+def grouped_linear(
+    x: Tensor,
+    weight: Tensor,
+    ends: Tensor,
+    A: Sequence[Tensor],
+    B: Sequence[Tensor],
+    scaling: Sequence[float],
+    tokens: Tensor,
+    rows: Tensor | None,
+) -> Tensor:
+    """Compute ``torch._grouped_mm`` with a frozen weight and adapters. With ``rows``, x is tokens[rows]."""
+    layer = Layer(A, B, scaling, weight=_GroupedWeight(weight, ends), ends=ends)
+    return _in_place(x, layer, tokens, rows)
+
+
+def _in_place(x: Tensor, layer: Layer, tokens: Tensor | None, rows: Tensor | None) -> Tensor:
+    """The tokens are saved in place of x, which repeats each of them for each of its experts."""
+    source = None if tokens is None or rows is None else (tokens, rows)
+    return compute(x, Group(_IN_PLACE, [layer], source=source))[0]

@@ -37,6 +37,13 @@ def forward_arguments(passes: Passes) -> tuple[bool, Tensor | None, Tensor | Non
     return (passes == "all", None, None) if isinstance(passes, str) else (True, passes.column_scales, passes.exact_rows)
 
 
+def forward_options(passes: Passes) -> dict[str, object]:
+    """Return those of :func:`forward_arguments` that are not the defaults, by name."""
+    if isinstance(passes, str):
+        return {"allow_int8": True} if passes == "all" else {}
+    return {"allow_int8": True, "column_scales": passes.column_scales, "exact_rows": passes.exact_rows}
+
+
 def in_forward(passes: Passes) -> bool:
     return forward_arguments(passes)[0]
 

@@ -89,7 +89,7 @@ def _needs_compiling(device: torch.device) -> bool:
 def _families() -> Sequence[str]:
     """Return the families that this build can run. The attention kernels are torch's."""
     library = native_library()
-    return FAMILIES if library and library.build_info()["cuda_kernels"] else ["attention"]
+    return [*FAMILIES] if library and library.build_info()["cuda_kernels"] else ["attention"]
 
 
 def _kind(device: torch.device) -> dict[str, str]:

@@ -1,5 +1,6 @@
-"""The self-test of each family of GPU kernels. Each has its own verdict, so a fault in one leaves the others in use.
+"""The families of GPU kernels. Each is one :class:`Family`, with its reference, its self-test and its timing.
 
+Each has its own verdict, so a fault in one leaves the others in use.
 ``python -m tsugi_kpool.ops.selftest_families DEVICE FAMILY ...`` prints one verdict per line as JSON. ``kinds.py`` uses
 this to test GPUs in a subprocess. The cases of the LoRA kernels are in ``selftest_cases.py``.
 """
@@ -13,16 +14,19 @@ from dataclasses import asdict, dataclass, replace
 from types import ModuleType
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from . import reference, varlen
-from . import selftest_passes as passes
 from .selftest_cases import LORA, Verdict, device_name, dtype_name, judge, run_selftest
-from .selftest_passes import Function
-from .selftest_times import slower_paths
+from .selftest_times import Contest, Dtypes, Function, Noise, Timing, slower_paths, time_paths
 
 #: The relative error that rounding may cause in each dtype.
 _LIMITS = {torch.float32: 1e-4, torch.bfloat16: 2e-2, torch.float16: 3e-3}
+#: With tensors of this size, a fast GPU takes longer than the host does to launch a kernel.
+TOKENS, WIDTH, RANK = 8192, 4096, 16
+_FLOATS: list[Dtypes] = [(torch.bfloat16,), (torch.float16,), (torch.float32,)]
+_LOSS_SCALE = 1024.0
 
 
 @dataclass(frozen=True)
@@ -44,9 +48,58 @@ class Case:
         return torch.stack([(found - wanted).norm() / wanted.norm() for found, wanted in pairs]).max().item()
 
 
+@dataclass(frozen=True)
+class Family:
+    """Kernels that are trusted or left out together.
+
+    Attributes:
+        cases: The self-test, from which the tests and the sanitizers also take their calls.
+        operators: The public operators, which ``tsugi-kpool bench`` times.
+        contest: A large forward and backward pass, if torch's operators could replace the kernels.
+        paths: The dtypes in which the contest is timed.
+    """
+
+    cases: Callable[[torch.device], Iterator[Case]] | None
+    operators: Sequence[str] = ()
+    contest: Callable[[Noise, Dtypes], Contest] | None = None
+    paths: Sequence[Dtypes] = ()
+
+
+def with_gradients(function: Callable[..., Tensor], grad: Tensor, *inputs: Tensor) -> list[Tensor]:
+    with torch.enable_grad(), torch.autograd.set_multithreading_enabled(False):
+        leaves = [x.detach().requires_grad_() for x in inputs]
+        result = function(*leaves)
+        return [result.detach(), *torch.autograd.grad(result, leaves, grad)]
+
+
 def _noise(dtype: torch.dtype, *shapes: tuple[int, ...]) -> list[Tensor]:
     generator = torch.Generator("cpu").manual_seed(0)  # leave the global RNG untouched
     return [torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu").to(dtype) for shape in shapes]
+
+
+# ---- LoRA ------------------------------------------------------------------------------------------------------------
+
+
+def lora(grad: Tensor, x: Tensor, y: Tensor, a: Tensor, b: Tensor) -> list[Tensor]:
+    """The frozen matmuls are left out. They are the same in both ways, and their noise would exceed the difference."""
+    adapter = [a], [b], [1.0], 0.0, None
+    y, h = torch.ops.tsugi._lora_apply(y, x, None, None, *adapter)
+    dx, (da,), (db,) = torch.ops.tsugi.lora_backward(grad, x, h, None, *adapter)
+    return [y, dx, da, db]
+
+
+def lora_by_torch(grad: Tensor, x: Tensor, y: Tensor, a: Tensor, b: Tensor) -> list[Tensor]:
+    """These are the matmuls of the fallback, which is faster than PEFT. They overwrite y."""
+    dtype, a, b = a.dtype, a.to(x.dtype), b.to(x.dtype)
+    h, dh = x @ a.T, grad @ b
+    return [y.addmm_(h, b.T), dh @ a, (dh.T @ x).to(dtype), (grad.T @ h).to(dtype)]
+
+
+def _lora_contest(noise: Noise, dtypes: Dtypes) -> Contest:
+    """The dtypes are those of the input and of the adapter, after autocast."""
+    activations = [noise(TOKENS, WIDTH) for _ in range(3)]
+    adapter = [noise(*shape).to(dtypes[1]) / 64 for shape in ((RANK, WIDTH), (WIDTH, RANK))]
+    return lora, lora_by_torch, activations + adapter
 
 
 # ---- local SGD and pools ---------------------------------------------------------------------------------------------
@@ -106,31 +159,72 @@ def _variance_cases(device: torch.device) -> Iterator[Case]:
 # ---- the layers of a decoder -----------------------------------------------------------------------------------------
 
 
+def gated(kind: int, grad: Tensor, gate: Tensor, up: Tensor) -> list[Tensor]:
+    return [torch.ops.tsugi._gated(gate, up, kind), *torch.ops.tsugi._gated_backward(grad, gate, up, kind)]
+
+
+def gated_by_torch(kind: int, *inputs: Tensor) -> list[Tensor]:
+    activation = (F.silu, functools.partial(F.gelu, approximate="tanh"))[kind]
+    return with_gradients(lambda gate, up: activation(gate) * up, *inputs)
+
+
+def _gated_contest(noise: Noise, dtypes: Dtypes) -> Contest:
+    return functools.partial(gated, 0), functools.partial(gated_by_torch, 0), [noise(TOKENS, WIDTH) for _ in range(3)]
+
+
 def _gated_cases(device: torch.device) -> Iterator[Case]:
     for dtype, limit in _LIMITS.items():
         for kind, shape in enumerate([(64, 1024), (33, 1027)]):
-            ours, by_torch = functools.partial(passes.gated, kind), functools.partial(passes.gated_by_torch, kind)
+            ours, by_torch = functools.partial(gated, kind), functools.partial(gated_by_torch, kind)
             yield Case(dtype_name(dtype), _noise(dtype, shape, shape, shape), ours, by_torch, limit)
+
+
+def rope(grad: Tensor, x: Tensor, cos: Tensor, sin: Tensor) -> list[Tensor]:
+    """The first two are [batch, length, heads, width], as a projection gives them."""
+    return [torch.ops.tsugi._rope(each.transpose(1, 2), cos, sin, each is grad) for each in (x, grad)]
+
+
+def rope_by_torch(grad: Tensor, x: Tensor, cos: Tensor, sin: Tensor) -> list[Tensor]:
+    def rotate(x: Tensor) -> Tensor:
+        half = x.shape[-1] // 2
+        return x * cos[:, None] + torch.cat((-x[..., half:], x[..., :half]), -1) * sin[:, None]
+
+    return with_gradients(rotate, grad.transpose(1, 2), x.transpose(1, 2))
+
+
+def _rope_contest(noise: Noise, dtypes: Dtypes) -> Contest:
+    states = [noise(1, TOKENS, WIDTH // 128, 128) for _ in range(2)]
+    return rope, rope_by_torch, [*states, noise(1, TOKENS, 128), noise(1, TOKENS, 128)]
 
 
 def _rope_cases(device: torch.device) -> Iterator[Case]:
     for dtype, limit in _LIMITS.items():
         for rows, width in ((1, 128), (2, 22)):
             states, angles = (2, 33, 12, width), (rows, 33, width)
-            yield Case(
-                dtype_name(dtype),
-                _noise(dtype, states, states, angles, angles),
-                passes.rope,
-                passes.rope_by_torch,
-                limit,
-            )
+            yield Case(dtype_name(dtype), _noise(dtype, states, states, angles, angles), rope, rope_by_torch, limit)
+
+
+def loss(logits: Tensor, targets: Tensor) -> list[Tensor]:
+    gradient, statistics = torch.ops.tsugi._softmax_gradient(logits, targets, _LOSS_SCALE)
+    return [statistics[:, 0], gradient]
+
+
+def loss_by_torch(logits: Tensor, targets: Tensor) -> list[Tensor]:
+    wide = torch.promote_types(logits.dtype, torch.float32)
+    grad = logits.new_full(targets.shape, _LOSS_SCALE, dtype=wide)
+    return with_gradients(lambda logits: F.cross_entropy(logits.to(wide), targets, reduction="none"), grad, logits)
+
+
+def _loss_contest(noise: Noise, dtypes: Dtypes) -> Contest:
+    logits = noise(512, TOKENS * WIDTH // 512)
+    return loss, loss_by_torch, [logits, logits.argmin(1)]
 
 
 def _loss_cases(device: torch.device) -> Iterator[Case]:
     for dtype, limit in _LIMITS.items():
         for classes in (8192, 5027):
             inputs = 4 * _noise(dtype, (9, classes))[0], torch.arange(9, device="cpu") * 600
-            yield Case(dtype_name(dtype), inputs, passes.loss, passes.loss_by_torch, limit)
+            yield Case(dtype_name(dtype), inputs, loss, loss_by_torch, limit)
 
 
 #: The ends and the parents of segments: unrelated sequences, and a tree of shared prefixes.
@@ -144,7 +238,7 @@ def _attention(forest: Forest, options: varlen.Options, grad: Tensor, *states: T
         assert kernel is not None
         return varlen.attend(kernel, (query, key, value), varlen.Segments.of(*forest, query.device), options)
 
-    return passes.with_gradients(attend, grad, *states)
+    return with_gradients(attend, grad, *states)
 
 
 def _attention_by_torch(forest: Forest, options: varlen.Options, grad: Tensor, *states: Tensor) -> list[Tensor]:
@@ -161,7 +255,7 @@ def _attention_by_torch(forest: Forest, options: varlen.Options, grad: Tensor, *
         scores = (query @ key.mT * options.scale).masked_fill(~seen.to(query.device), -torch.inf)
         return (scores.softmax(-1) @ value).transpose(1, 2)
 
-    return passes.with_gradients(attend, grad, *states)
+    return with_gradients(attend, grad, *states)
 
 
 def _attention_cases(device: torch.device) -> Iterator[Case]:
@@ -180,17 +274,30 @@ def _attention_cases(device: torch.device) -> Iterator[Case]:
 
 # ---- verdicts --------------------------------------------------------------------------------------------------------
 
-CASES: dict[str, Callable[[torch.device], Iterator[Case]]] = {
-    "wire": _wire_cases,
-    "sparse": _sparse_cases,
-    "accumulation": _accumulation_cases,
-    "variance": _variance_cases,
-    "gated": _gated_cases,
-    "rope": _rope_cases,
-    "loss": _loss_cases,
-    "attention": _attention_cases,
+FAMILIES = {
+    LORA: Family(
+        cases=None,  # selftest_cases.py has them
+        operators=("lora_shrink", "lora_expand_", "lora_linear", "lora_delta", "lora_experts", "lora_backward"),
+        contest=_lora_contest,
+        paths=[(torch.bfloat16, torch.float32), *(dtypes * 2 for dtypes in _FLOATS)],
+    ),
+    "wire": Family(_wire_cases, operators=("wire_pack", "wire_unpack")),
+    "sparse": Family(_sparse_cases, operators=("sparse_pack", "sparse_add_")),
+    "accumulation": Family(_accumulation_cases, ("sideband_accumulate_", "sideband_stats", "sideband_drain_")),
+    "variance": Family(_variance_cases, operators=("buffer_variance",)),
+    "gated": Family(_gated_cases, contest=_gated_contest, paths=_FLOATS),
+    "rope": Family(_rope_cases, contest=_rope_contest, paths=_FLOATS),
+    "loss": Family(_loss_cases, contest=_loss_contest, paths=_FLOATS),
+    "attention": Family(_attention_cases),
 }
-FAMILIES = (LORA, *CASES)
+CASES = {name: family.cases for name, family in FAMILIES.items() if family.cases is not None}
+FAMILY_OF = {operator: name for name, family in FAMILIES.items() for operator in family.operators}
+
+
+def time_family(device: torch.device, name: str) -> Iterator[Timing]:
+    family = FAMILIES[name]
+    if family.contest is not None:
+        yield from time_paths(device, name, family.contest, family.paths)
 
 
 def run_family(device: torch.device, family: str) -> Verdict:
@@ -198,11 +305,11 @@ def run_family(device: torch.device, family: str) -> Verdict:
     verdict = _check_results(device, family)
     if verdict.fault or device.type != "cuda":
         return verdict
-    return replace(verdict, slower=slower_paths(device, family))
+    return replace(verdict, slower=slower_paths(device, time_family(device, family)))
 
 
 def _check_results(device: torch.device, family: str) -> Verdict:
-    if family == LORA:
+    if family not in CASES:
         return run_selftest(device)
     for case in CASES[family](device):
         errors = (functools.partial(case.error, function, device) for function in (case.ours, case.by_torch))

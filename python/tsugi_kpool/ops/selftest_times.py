@@ -5,32 +5,25 @@ path is left to torch, and every other use of its family keeps the kernels.
 """
 
 import contextlib
-import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from . import selftest_passes as passes
-from .selftest_cases import LORA, device_name, dtype_name
-from .selftest_passes import Function
+from .selftest_cases import device_name, dtype_name
 
 #: A path is slower only above this multiple of torch's time, because its verdict is kept and a clock is noisy.
 MARGIN = 1.15
-#: With tensors of this size, a fast GPU takes longer than the host does to launch a kernel.
-TOKENS, WIDTH, RANK = 8192, 4096, 16
 _ROUNDS = 8
 
 Dtypes = tuple[torch.dtype, ...]
-_FLOATS: list[Dtypes] = [(torch.bfloat16,), (torch.float16,), (torch.float32,)]
-#: The dtypes of each family's paths. For LoRA, they are those of the input and of the adapter, after autocast.
-_PATHS: dict[str, list[Dtypes]] = {
-    LORA: [(torch.bfloat16, torch.float32), *(dtypes * 2 for dtypes in _FLOATS)],
-    "gated": _FLOATS,
-    "rope": _FLOATS,
-    "loss": _FLOATS,
-}
+#: Maps inputs on one device to results.
+Function = Callable[..., Sequence[Tensor]]
+#: Our pass, torch's pass and their inputs.
+Contest = tuple[Function, Function, list[Tensor]]
+#: Returns random values of a shape, on the device and in the first dtype of a path.
+Noise = Callable[..., Tensor]
 
 
 class Timing(NamedTuple):
@@ -45,41 +38,27 @@ def path_name(family: str, dtypes: Dtypes) -> str:
     return f"{family} in {' with '.join(map(dtype_name, dtypes))}"
 
 
-def slower_paths(device: torch.device, family: str) -> dict[str, str]:
-    """Return a sentence for each path of this family that torch computes faster."""
+def slower_paths(device: torch.device, timings: Iterable[Timing]) -> dict[str, str]:
+    """Return a sentence for each path that torch computes faster."""
     return {
         path: f"{path} takes {ours * 1e6:.0f} us on {device_name(device)}, and torch takes {by_torch * 1e6:.0f} us"
-        for path, ours, by_torch in time_family(device, family)
+        for path, ours, by_torch in timings
         if ours > MARGIN * by_torch
     }
 
 
-def time_family(device: torch.device, family: str) -> Iterator[Timing]:
-    """Time each path of a family. One that does not fit in memory is left out, and so keeps its kernels."""
-    for dtypes in _PATHS.get(family, ()):
+def time_paths(
+    device: torch.device, family: str, contest: Callable[[Noise, Dtypes], Contest], paths: Sequence[Dtypes]
+) -> Iterator[Timing]:
+    """A path that does not fit in memory is left out, and so keeps its kernels."""
+    for dtypes in paths:
+        generator = torch.Generator(device).manual_seed(0)
+
+        def noise(*shape: int) -> Tensor:
+            return torch.randn(shape, generator=generator, dtype=dtypes[0], device=device)
+
         with contextlib.suppress(torch.OutOfMemoryError):
-            yield Timing(path_name(family, dtypes), *_fastest(*_contest(device, family, dtypes)))
-
-
-def _contest(device: torch.device, family: str, dtypes: Dtypes) -> tuple[Function, Function, list[Tensor]]:
-    """Return our pass, torch's pass and their inputs."""
-    generator = torch.Generator(device).manual_seed(0)
-
-    def noise(*shape: int, dtype: torch.dtype = dtypes[0]) -> Tensor:
-        return torch.randn(shape, generator=generator, dtype=dtype, device=device)
-
-    if family == "loss":
-        logits = noise(512, TOKENS * WIDTH // 512)
-        return passes.loss, passes.loss_by_torch, [logits, logits.argmin(1)]
-    if family == "rope":
-        states = [noise(1, TOKENS, WIDTH // 128, 128) for _ in range(2)]
-        return passes.rope, passes.rope_by_torch, [*states, noise(1, TOKENS, 128), noise(1, TOKENS, 128)]
-
-    activations = [noise(TOKENS, WIDTH) for _ in range(3)]
-    if family == "gated":
-        return functools.partial(passes.gated, 0), functools.partial(passes.gated_by_torch, 0), activations
-    adapter = [noise(*shape, dtype=dtypes[1]) / 64 for shape in ((RANK, WIDTH), (WIDTH, RANK))]
-    return passes.lora, passes.lora_by_torch, activations + adapter
+            yield Timing(path_name(family, dtypes), *_fastest(*contest(noise, dtypes)))
 
 
 def _fastest(ours: Function, by_torch: Function, inputs: Sequence[Tensor]) -> tuple[float, float]:

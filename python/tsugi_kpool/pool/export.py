@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from ..adapters.export_config import check_fields, check_initialization, plain_config
 from ..adapters.exported import PREFIX, Exported, base_name, lora_tensors
 from ..adapters.factors import Factors, compress, to_common_rank
-from ..comm.base_record import BaseRecord
+from ..base_record import BaseRecord
 from ..handle.base import Adapters
 from ..util.warn import warn_user
 from ..util.wrappers import unwrap

@@ -12,8 +12,8 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
+from ..base_record import PLAIN_STARTS, RECORD, BaseRecord
 from ..comm.base_model import BaseModel
-from ..comm.base_record import PLAIN_STARTS, RECORD, BaseRecord
 from ..comm.errors import SyncError
 from ..util import system
 from .calibration import calibration_of

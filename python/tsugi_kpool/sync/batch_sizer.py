@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 import torch
 
 _WINDOW = 5  # steps per decision
-_NEAR_BEST = 0.85  # workers with this fraction of the highest throughput keep their full batch
+#: Workers within this factor of the fastest count as equal, so that noise does not change their batches.
+SIMILAR = 1.15
 _TOLERANCE = 1.1
 _MIN_ELASTICITY = 0.25  # below this d log(time) / d log(size), a smaller batch loses data and saves no time
 _PATIENCE = 1, 32  # decisions before a change that failed is tried again; doubles with each failure
@@ -82,7 +83,7 @@ class BatchSizer:
 def _target_s(own: Pace, peers: Iterable[Pace]) -> float:
     """Return the step time of the fastest workers, or infinity if this worker is one of them."""
     known = [peer for peer in peers if peer.samples > 0 and peer.seconds > 0]
-    bound = _NEAR_BEST * max(pace.throughput for pace in (own, *known))
+    bound = max(pace.throughput for pace in (own, *known)) / SIMILAR
     return math.inf if own.throughput >= bound else median_high(p.seconds for p in known if p.throughput >= bound)
 
 

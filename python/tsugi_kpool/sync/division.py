@@ -6,7 +6,7 @@ A position counts rows in the shuffled order of all epochs. A row is *loaded* fr
 import itertools
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from statistics import median_high, median_low
 from typing import Generic, NamedTuple, TypeVar
 
@@ -37,13 +37,25 @@ class _Exchange(NamedTuple):
     collective: Collective
 
 
+def assign(sizes: Sequence[float], times: Sequence[Callable[[float], float]], load: float = 0.0) -> list[list[int]]:
+    """Return the indexes of each worker's rows. The next longest row goes to the one that would end soonest with it.
+
+    ``times`` gives each worker's seconds for a load, and all begin with ``load``.
+    """
+    parts: list[list[int]] = [[] for _ in times]
+    loads = [load] * len(times)
+    for index in sorted(range(len(sizes)), key=lambda index: -sizes[index]):
+        ends = [seconds(own + sizes[index]) for seconds, own in zip(times, loads)]
+        worker = ends.index(min(ends))
+        parts[worker].append(index)
+        loads[worker] += sizes[index]
+    return parts
+
+
 def shares_of(rows: int, throughputs: Sequence[float]) -> list[int]:
-    """Give each worker a row, and each further one to the worker that would end soonest with it."""
-    shares = [1] * len(throughputs)
-    for _ in range(rows - len(shares)):
-        ends = [(share + 1) / throughput for share, throughput in zip(shares, throughputs)]
-        shares[ends.index(min(ends))] += 1
-    return shares
+    """Divide rows of equal length, of which each worker gets at least one."""
+    times = [float(throughput).__rtruediv__ for throughput in throughputs]
+    return [1 + len(part) for part in assign([1.0] * (rows - len(times)), times, load=1.0)]
 
 
 class Division(ABC, Generic[E]):

@@ -6,12 +6,12 @@ import transformers
 from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
 
 from decoders import adapted, chats
+from support.faults import change_layer_in_backward, scale_weight_of_int8_backward
 from test_replay import t5_with_dropout
 from tsugi_kpool import check_backend, ops, use_backend
 from tsugi_kpool.backend.core.calls import CALLS
 from tsugi_kpool.backend.frozen import quantized
 from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
-from tsugi_kpool.backend.lora import group
 from tsugi_kpool.backend.rewrites.base import grants
 from tsugi_kpool.backend.rewrites.layers import cpu_attention, elementwise
 
@@ -70,10 +70,7 @@ def gradient_is_nan(model, monkeypatch):
 
 
 def scaling_is_ignored_in_backward(model, monkeypatch):
-    def backward(grad, x, weight, member, *others, plain=group.Kernels.backward):
-        return plain(grad, x, weight, member._replace(scaling=1.0), *others)
-
-    monkeypatch.setattr(group.Kernels, "backward", backward)
+    change_layer_in_backward(monkeypatch, lambda layer: layer._replace(scaling=[1.0]))
 
 
 def packed_rows_attend_to_each_other(model, monkeypatch):
@@ -106,11 +103,7 @@ def dropout_has_another_mask_in_backward(model, monkeypatch):
 
 
 def lora_dropout_has_another_mask_in_backward(model, monkeypatch):
-    def backward(grad, x, weight, member, saved, dx, plain=group.Kernels.backward):
-        *others, rng = saved
-        return plain(grad, x, weight, member, (*others, rng if rng is None else rng + 1), dx)
-
-    monkeypatch.setattr(group.Kernels, "backward", backward)
+    change_layer_in_backward(monkeypatch, lambda layer: layer._replace(rng=layer.rng + 1) if layer.dropout_p else layer)
 
 
 def seeds_depend_on_grad_mode(model, monkeypatch):
@@ -158,12 +151,9 @@ def test_a_fault_is_caught(fault, dtype, monkeypatch):
 @pytest.mark.long("checks a wide model twice")
 @pytest.mark.skipif(torch.bfloat16 not in quantized.INT8_KERNELS, reason="this CPU has no int8 GEMM")
 def test_a_fault_of_the_int8_gemm_does_not_pass_for_its_rounding(monkeypatch):
-    def backward(grad, x, weight, member, *others, plain=group.Kernels.backward):
-        return plain(grad, x, weight if weight is None or member.int8 == "off" else -weight, member, *others)
-
     model = adapted(dtype=torch.bfloat16, hidden_size=256, intermediate_size=256, initializer_range=0.05)
     assert check_backend(model, chats()).agrees
-    monkeypatch.setattr(group.Kernels, "backward", backward)
+    scale_weight_of_int8_backward(monkeypatch, -1)
     verdicts = {each.subject: each.verdict for each in check_backend(model, chats()).comparisons}
     assert verdicts["effect of the int8 GEMM"] == "DIFFERS"
 

@@ -8,12 +8,12 @@ from datasets import Dataset
 
 from decoders import adapted, in_blocks, wide_llama
 from support.chat_models import byte_tokenizer
+from support.faults import scale_weight_of_int8_backward
 from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.check import setups
 from tsugi_kpool.backend.check.audit import Audit
 from tsugi_kpool.backend.check.steps import Runner, gradient_difference, own_loss
 from tsugi_kpool.backend.frozen import quantized
-from tsugi_kpool.backend.lora import group
 from tsugi_kpool.backend.rewrites.layers import cpu_attention
 
 pytestmark = [pytest.mark.long("runs many steps"), pytest.mark.filterwarnings("ignore")]
@@ -70,8 +70,10 @@ def test_a_fault_in_a_kernel(path, monkeypatch, precision):
     right = check_backend(model, BATCH)
     assert right.agrees and max(each.difference for each in right.comparisons if each.subject == "gradient") < 0.01
 
-    def intercept(audit, op, *args, plain=Audit._intercept):
-        return plain(audit, Faulty(op, "int8" in path and "allow_int8") if op.name().endswith(name) else op, *args)
+    def intercept(audit, op, *args, plain=Audit._intercept, **options):
+        return plain(
+            audit, Faulty(op, "int8" in path and "allow_int8") if op.name().endswith(name) else op, *args, **options
+        )
 
     monkeypatch.setattr(Audit, "_intercept", intercept)
     assert subject in differing(check_backend(model, BATCH))
@@ -99,8 +101,8 @@ def test_a_fault_in_16_bit_attention(name, index, monkeypatch):
     right = check_backend(model, batch)
     assert right.agrees and "worst 16-bit attention" in {each.subject for each in right.comparisons}
 
-    def intercept(audit, op, *args, plain=Audit._intercept):
-        return plain(audit, Faulty(op, "allow_16_bit", index) if op.name().endswith(name) else op, *args)
+    def intercept(audit, op, *args, plain=Audit._intercept, **options):
+        return plain(audit, Faulty(op, "allow_16_bit", index) if op.name().endswith(name) else op, *args, **options)
 
     monkeypatch.setattr(Audit, "_intercept", intercept)
     assert "worst 16-bit attention" in differing(check_backend(model, batch))
@@ -108,12 +110,9 @@ def test_a_fault_in_16_bit_attention(name, index, monkeypatch):
 
 @needs_int8
 def test_a_fault_around_the_int8_kernel_does_not_widen_a_bound(monkeypatch):
-    def backward(grad, x, weight, member, *others, plain=group.Kernels.backward):
-        return plain(grad, x, weight if weight is None or member.int8 == "off" else 0.9 * weight, member, *others)
-
     model = wide_llama(torch.bfloat16, lora={"init_lora_weights": True})
     right = check_backend(model, BATCH)
-    monkeypatch.setattr(group.Kernels, "backward", backward)
+    scale_weight_of_int8_backward(monkeypatch, 0.9)
     wrong = check_backend(model, BATCH)
     assert right.agrees and "gradient" in differing(wrong)
     assert [each.bound for each in wrong.comparisons] == [each.bound for each in right.comparisons]

@@ -45,7 +45,7 @@ def test_saves_at_most_25_bytes(layers, device_kind, monkeypatch):  # noqa: F811
     if layers == "PEFT's":
         monkeypatch.setattr("tsugi_kpool.backend.core.plan.DEVICE_TYPES", DEVICE_TYPES - {"cpu"})
     elif layers != "fused":
-        monkeypatch.setattr(linear, "LAUNCHED", {"cpu"})
+        monkeypatch.setattr("tsugi_kpool.backend.frozen.base_layer.LAUNCHED", {"cpu"})
         monkeypatch.setattr(linear, "refuse_device", lambda _: "no kernels")
     with (
         torch.autocast("cpu", enabled="autocast" in layers),

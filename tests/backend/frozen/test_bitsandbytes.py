@@ -83,7 +83,8 @@ def test_output_and_gradient(format, dtype):
     model, layer, _ = build(format, compute_dtype=dtype)
     for rows in (1, 3, 12, 70):
         assert_matches(model.train(rows > 3), layer, torch.randn(rows, 192, dtype=dtype), TOLERANCE[dtype])
-    assert layer.base_layer._tsugi_calls.fast >= 4 and not layer.base_layer._tsugi_calls.fallback
+    assert layer._tsugi_calls.routes == {"lora_delta": 2, "quantized_linear": 2, "lora_linear": 4}
+    assert layer.base_layer._tsugi_calls.fast == 2 and not layer.base_layer._tsugi_calls.fallback
 
 
 @pytest.mark.parametrize("format", ["nf4 nested", "fp4", "int8"])

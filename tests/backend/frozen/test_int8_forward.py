@@ -37,11 +37,11 @@ def balanced_calls():
     """Collect the input and the exact rows of each balanced matmul."""
     calls = []
 
-    def record(op, *args):
-        named = {each.name: value for each, value in zip(op._schema.arguments, args)}
+    def record(op, *args, **options):
+        named = {each.name: value for each, value in zip(op._schema.arguments, args)} | options
         if named.get("exact_rows") is not None:
             calls.append((named["x"].detach().flatten(0, -2), named["exact_rows"]))
-        return op(*args)
+        return op(*args, **options)
 
     autograd.interceptors.append(record)
     try:

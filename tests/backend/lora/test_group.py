@@ -7,24 +7,26 @@ from torch import nn
 
 from decoders import adapted, chats, compare_step, error
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.lora import group, linear
-from tsugi_kpool.backend.lora.projections import SharedInput
+from tsugi_kpool.backend.lora import linear
+from tsugi_kpool.backend.lora.linear import SharedInput
+from tsugi_kpool.backend.lora.matmuls import MATMULS
+from tsugi_kpool.ops import lora
 
 
-@pytest.fixture(params=[group.Kernels, group.Matmuls], autouse=True)
+@pytest.fixture(params=[lora.KERNELS, MATMULS], ids=["kernels", "matmuls"], autouse=True)
 def sizes(request, monkeypatch):
     """Runs a test on each engine, and collects the number of layers in each node."""
-    if request.param is group.Matmuls:
-        monkeypatch.setattr(linear, "LAUNCHED", {"cpu"})
+    if request.param is MATMULS:
+        monkeypatch.setattr("tsugi_kpool.backend.frozen.base_layer.LAUNCHED", {"cpu"})
         monkeypatch.setattr(linear, "refuse_device", lambda _: "no kernels")
-    found, compute = [], group.compute
+    found, compute = [], lora.compute
 
-    def counting(engine, x, members):
-        assert engine is request.param
-        found.append(len(members))
-        return compute(engine, x, members)
+    def counting(x, group):
+        assert group.engine is request.param
+        found.append(len(group.layers))
+        return compute(x, group)
 
-    monkeypatch.setattr(group, "compute", counting)
+    monkeypatch.setattr(lora, "compute", counting)
     return found
 
 
@@ -67,7 +69,7 @@ def assert_same(got, want, tolerance=1e-5):
 @pytest.mark.parametrize(
     "case", [{}, {"needs_grad": False}, {"outputs": 1}, {"twice": True}, {"autocast": True}], ids=str
 )
-def test_gradients_match_peft(case, sizes):
+def test_gradients_match_peft(case, sizes, request):
     model = build()
     if "autocast" in case:
         for name, parameter in model.named_parameters():
@@ -76,6 +78,7 @@ def test_gradients_match_peft(case, sizes):
     report = use_backend(model)
     assert_same(gradients(model, **case), want, 3e-2 if "autocast" in case else 1e-5)
     assert sizes == [3] and report.fast_calls == 3
+    assert f"routes: 3 x {'addmm' if 'matmuls' in request.node.name else 'lora_linear'}" in str(report)
 
 
 def test_dropout_is_the_same_as_in_separate_layers_and_in_a_differentiable_backward_pass(sizes, monkeypatch):
@@ -85,7 +88,7 @@ def test_dropout_is_the_same_as_in_separate_layers_and_in_a_differentiable_backw
     assert_same(gradients(model, twice=None), got)
     assert sizes == [3, 3]
 
-    monkeypatch.setattr(linear.LinearPlan, "as_member", lambda *_: None)
+    monkeypatch.setattr(linear.LinearPlan, "can_join_group", lambda *_: False)
     assert_same(got, gradients(model))
 
 

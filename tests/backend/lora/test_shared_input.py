@@ -13,7 +13,7 @@ from torch.autograd.function import BackwardCFunction
 from torch.utils.checkpoint import checkpoint
 
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.lora import shared_input
+from tsugi_kpool.backend.lora import chain
 from tsugi_kpool.ops import autograd
 
 WIDTH = 128
@@ -74,13 +74,12 @@ class Calls(Counter):
 @pytest.fixture
 def calls(monkeypatch):
     found = Calls()
-    native = autograd.native
 
-    def count(op, *args):
+    def count(op, *args, **options):
         found[op._opname] += 1
-        return native(op, *args)
+        return op(*args, **options)
 
-    monkeypatch.setattr(autograd, "native", count)
+    monkeypatch.setattr(autograd, "interceptors", [count])
     return found
 
 
@@ -118,7 +117,7 @@ def test_dropout_masks_are_unchanged(calls, monkeypatch):
 
         shared = run()
         calls.assert_added_in_place(2)
-        monkeypatch.setattr(shared_input, "_WORTH_IT", 1 << 30)
+        monkeypatch.setattr(chain, "MIN_ELEMENTS", 1 << 30)
         assert_equal(shared, run())
 
 

@@ -68,12 +68,12 @@ class Audit:
         finally:
             autograd.interceptors.remove(self._intercept)
 
-    def _intercept(self, op: OpOverload, *args: object) -> object:
+    def _intercept(self, op: OpOverload, *args: object, **options: object) -> object:
         check = self._checks.get(op.name()) if threading.current_thread() is self._thread else None
         if check is None or not all(each.is_cpu for each in args if isinstance(each, Tensor)):
-            return op(*args)
+            return op(*args, **options)
 
-        named = {parameter.name: value for parameter, value in zip(op._schema.arguments, args)}
+        named = {parameter.name: value for parameter, value in zip(op._schema.arguments, args)} | options
         with torch.no_grad():
             return check(op, named)
 

@@ -26,7 +26,7 @@ class Calls:
     multiplies in int8: in its backward pass, that cost 1/8 of what a model learned. It also marks a router of experts.
     """
 
-    __slots__ = ("strict", "shared", "is_head", "options", "fast", "fallback", "rewrites")
+    __slots__ = ("strict", "shared", "is_head", "options", "fast", "routes", "fallback", "rewrites")
 
     def __init__(self, strict: bool = False, shared: bool = False, is_head: bool = False, options: Options = NOT_GIVEN):
         self.strict = strict
@@ -34,6 +34,8 @@ class Calls:
         self.is_head = is_head
         self.options = options
         self.fast = 0
+        #: The accelerated calls of a linear LoRA layer, by their route.
+        self.routes: Counter[str] = Counter()
         self.fallback: Counter[str] = Counter()
         #: The calls of each rewrite, by its name and the reason for falling back, which is None if it ran.
         self.rewrites: Counter[tuple[str, Refusal | None]] = Counter()

@@ -23,8 +23,9 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from ... import ops
-from ...ops import autocast, autograd
-from ...ops.autograd import wants_grad
+from ...ops import autocast, lora
+from ...ops.autograd import must_be_composed, wants_grad
+from ...ops.frozen import EXACT, Dense, Precision
 from ...ops.int8 import Passes, in_forward
 from ..core.calls import CALLS
 from ..core.plan import (
@@ -42,8 +43,7 @@ from ..core.plan import (
 )
 from ..core.refusal import Refusal
 from . import sparse_head, widened
-from .expert_weight import ExpertWeight, is_grouped_fallback
-from .gguf_weight import GgufWeight
+from .expert_weight import is_grouped_fallback
 from .quantized import (
     AMX,
     BUILD_INFO,
@@ -58,10 +58,12 @@ from .quantized import (
     is_quantized,
     matmul_dtype,
     may_sample,
+    quantized_logits,
     read_gguf,
     read_layout,
     setting_of_layer,
 )
+from .stored_weight import StoredWeight, is_stored
 
 SLOW_DTYPES = frozenset(each for each in HALF if not has_instructions(each)) if KERNELS else widened.emulated_dtypes()
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
@@ -123,10 +125,10 @@ def frozen_weights(layer: nn.Module) -> list[Tensor]:
     return [p for p in layer._parameters.values() if p is not None and p.ndim == ndim and can_gain(p)]
 
 
-def quantized_experts(layer: nn.Module) -> ExpertWeight | None:
+def quantized_experts(layer: nn.Module) -> StoredWeight | None:
     """Return the first weight of experts that stay in their blocks."""
     weights: list[Tensor | None] = [*layer._parameters.values()]
-    return next((each for each in weights if isinstance(each, ExpertWeight)), None)
+    return next((each for each in weights if is_stored(each) and each.ndim == 3), None)
 
 
 def frozen_layers(model: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]:
@@ -159,13 +161,13 @@ def kernel_name(dtype: torch.dtype, width: int, int8: str) -> str:
 def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
     """Name the kernel for a base layer's matmul in a model of this dtype. Empty if this module does not cover the layer."""
     if is_quantized(layer):
-        plan = read_layout(layer)
-        if isinstance(plan, Refusal):
-            return f"{'torch' if is_gguf(layer) else 'bitsandbytes'}, because {plan}" if layer.weight.is_cpu else ""
+        blocks = read_layout(layer)
+        if isinstance(blocks, Refusal):
+            return f"{'torch' if is_gguf(layer) else 'bitsandbytes'}, because {blocks}" if layer.weight.is_cpu else ""
         compute, int8 = layer.__dict__.get("compute_dtype"), setting_of_layer(layer, layer.weight)
-        kernel = kernel_name(compute if compute in HALF else dtype, min(plan.sizes[:2]), int8)
-        is_sparse = is_called and is_head(layer) and may_sample(plan.sizes, matmul_dtype(layer, dtype), layer)
-        return f"{plan.format} decoded into {kernel}{_SPARSE * is_sparse}"
+        kernel = kernel_name(compute if compute in HALF else dtype, min(blocks.sizes[:2]), int8)
+        is_sparse = is_called and is_head(layer) and may_sample(blocks.sizes, matmul_dtype(layer, dtype), layer)
+        return f"{blocks.format} decoded into {kernel}{_SPARSE * is_sparse}"
     if (experts := quantized_experts(layer)) is not None:
         kernel = _kernel_of_experts(experts, setting_of_layer(layer, experts))
         return f"{experts.format} decoded into {kernel}" if experts.is_cpu else ""
@@ -283,10 +285,10 @@ def linear(x: Tensor, weight: Tensor) -> Tensor:
 def lora_linear(x: Tensor, *others: Any, int8: Passes) -> Tensor:
     """Like ``ops.lora_linear``, but allow the int8 GEMM in these passes."""
     if not isinstance(int8, str):  # which happens only in eager mode, and has no place in a schema
-        operands = [x, *others[:4]]
+        operands: list[Any] = [x, *others[:4]]
         if torch.is_autocast_enabled("cpu"):
             operands = autocast.caster("cpu")(operands)
-        return functools.partial(autograd.lora_linear, int8=int8)(*operands, *others[4:])
+        return functools.partial(lora.lora_linear, int8=int8)(*operands, *others[4:])
 
     is_used = int8 == "all" or (int8 != "off" and x.requires_grad)
     return torch.ops.tsugi._lora_linear.default(x, *others, int8=int8) if is_used else ops.lora_linear(x, *others)
@@ -300,6 +302,18 @@ def product(x: Tensor, weight: Tensor, bias: Tensor | None = None, int8: Passes 
     return lora_linear(x, weight, bias, [weight.new_empty(0, inputs)], [weight.new_empty(outputs, 0)], [0.0], int8=int8)
 
 
+class NativeDense(Dense):
+    """A dense weight that the operators multiply by."""
+
+    __slots__ = ()
+
+    def forward(self, x: Tensor, bias: Tensor | None = None, precision: Precision = EXACT) -> Tensor:
+        return product(x, self.tensor, bias, precision.int8)
+
+    def backward(self, grad: Tensor, precision: Precision = EXACT) -> Tensor:
+        return grad @ self.tensor if must_be_composed(grad, None) else product(grad, self.tensor.mT)
+
+
 def has_sparse_backward(weight: Tensor, dtype: torch.dtype, layer: nn.Module | None) -> bool:
     """Return whether a dense output layer may sample its gradient in this dtype."""
     is_rounded = dtype in HALF or _float32_precision() == "bf16"
@@ -309,16 +323,15 @@ def has_sparse_backward(weight: Tensor, dtype: torch.dtype, layer: nn.Module | N
 def head_product(x: Tensor, weight: Tensor, bias: Tensor | None, layer: nn.Module | None = None) -> Tensor:
     """Compute the logits of an output layer whose weight is frozen."""
     dtype = compute_dtype(x)
-    if type(weight) is GgufWeight:
-        plan = read_gguf(weight)
-        if isinstance(plan, Refusal) or not ops.available():
+    if (blocks := read_gguf(weight)) is not None:
+        if isinstance(blocks, Refusal) or not ops.available():
             return F.linear(x, weight, bias)
-        return plan.logits(x.to(dtype), None if bias is None else bias.to(dtype), layer)
+        return quantized_logits(x.to(dtype), blocks, None if bias is None else bias.to(dtype), layer)
 
     if not (has_sparse_backward(weight, dtype, layer) and wants_grad(x)) or wants_grad(bias):
         return product(x, weight, bias)
-    matrix = sparse_head.Dense(weight.to(dtype), product)
-    return sparse_head.linear(x.to(dtype), matrix, None if bias is None else bias.to(dtype))
+    matmul = sparse_head.Matmul(NativeDense(weight.to(dtype)), weight.shape, dtype)
+    return sparse_head.linear(x.to(dtype), matmul, None if bias is None else bias.to(dtype))
 
 
 def _product_by_torch(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -349,12 +362,7 @@ def fast(function: Callable) -> Callable:
         return function
 
     def matmul(x: Any, weight: Any, *args: Any, **kwargs: Any) -> Any:
-        frozen = (
-            isinstance(weight, Tensor)
-            and not isinstance(weight, GgufWeight | ExpertWeight)
-            and not weight.requires_grad
-            and gains_now(weight)
-        )
+        frozen = isinstance(weight, Tensor) and not (is_stored(weight) or weight.requires_grad) and gains_now(weight)
         if frozen and refuse_product(x) is None and x.dtype is weight.dtype and not torch.is_autocast_enabled("cpu"):
             result = handler(x, weight, *args, **kwargs)
             if result is not None:

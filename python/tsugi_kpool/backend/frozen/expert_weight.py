@@ -4,7 +4,6 @@ transformers keeps the gate and up projections in one parameter, and a file keep
 here. A grouped matmul reads one expert at a time. Any other code that reads the tensor gets decoded values.
 """
 
-import contextlib
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -12,16 +11,11 @@ from dataclasses import dataclass, replace
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from ..core.plan import FLOATS
-from .gguf_weight import GgufWeight
+from .stored_weight import Storage, StoredWeight, is_stored, storages_of
 
 _aten = torch.ops.aten
-_FROZEN = (
-    "quantized experts cannot be trained or changed. Train a LoRA adapter on them with target_parameters, "
-    "and merge it with `tsugi-kpool export ADAPTER FOLDER --mode merged`"
-)
 
 
 @dataclass(frozen=True)
@@ -33,9 +27,13 @@ class ExpertLayout:
     is_transposed: bool = False
 
 
-class ExpertWeight(Tensor):
+class ExpertWeight(StoredWeight):
     """Each of the one or two ``parts`` is a :class:`GgufWeight` or a plain matrix, of [experts * rows, inputs]."""
 
+    FROZEN = (
+        "quantized experts cannot be trained or changed. Train a LoRA adapter on them with target_parameters, "
+        "and merge it with `tsugi-kpool export ADAPTER FOLDER --mode merged`"
+    )
     parts: tuple[Tensor, ...]
     expert_layout: ExpertLayout
 
@@ -55,14 +53,12 @@ class ExpertWeight(Tensor):
         return f"ExpertWeight({self.format}, size={tuple(self.shape)}, dtype={self.dtype}, device={self.device})"
 
     @property
-    def format(self) -> str:
-        """The name of the first part's blocks, such as "Q4_K", or else that of its dtype."""
-        first = self.parts[0]
-        return first.format if isinstance(first, GgufWeight) else str(first.dtype).removeprefix("torch.")
+    def format(self) -> str:  # type: ignore[override]
+        first = self.storages()[0]
+        return first.format or str(first.tensor.dtype).removeprefix("torch.")
 
-    @property
-    def nbytes(self) -> int:  # type: ignore[override]
-        return sum(part.nbytes for part in self.parts)
+    def storages(self) -> list[Storage]:
+        return [each for part in self.parts for each in storages_of(part)]
 
     def parts_of(self, expert: int) -> list[Tensor]:
         """Return one expert's rows of each part, without decoding them."""
@@ -71,12 +67,13 @@ class ExpertWeight(Tensor):
         return [part[expert * rows : (expert + 1) * rows].to(self.dtype) for part in self.parts]
 
     def decode_expert(self, expert: int) -> Tensor:
-        parts = [part.dequantize() if isinstance(part, GgufWeight) else part for part in self.parts_of(expert)]
-        matrix = self._joined(parts, dim=0)
+        matrix = self._joined(self.parts_of(expert), dim=0)  # which decodes them
         return matrix.T.contiguous() if self.expert_layout.is_transposed else matrix
 
-    def dequantize(self, experts: Sequence[int] | None = None) -> Tensor:
-        experts = range(len(self)) if experts is None else experts
+    def dequantize(self, dtype: torch.dtype | None = None) -> Tensor:
+        return self.decode_experts(range(len(self))).to(dtype or self.dtype)
+
+    def decode_experts(self, experts: Sequence[int]) -> Tensor:
         values = torch.empty(len(experts), *self.shape[1:], dtype=self.dtype, device=self.device)
         for target, expert in zip(values, experts):
             target.copy_(self.decode_expert(expert))
@@ -119,22 +116,24 @@ class ExpertWeight(Tensor):
                     return result
             return function(*args, **kwargs or {})
 
-    @classmethod
-    def __torch_dispatch__(  # type: ignore[override]
-        cls, function: torch._ops.OpOverload, types: object, args: tuple = (), kwargs: dict | None = None
-    ) -> object:
-        given = dict(zip((each.name for each in function._schema.arguments), args)) | (kwargs or {})
-        written = [given.get(each.name) for each in function._schema.arguments if each.is_write]
-        if any(isinstance(each, ExpertWeight) for each in tree_leaves(written)):
-            raise RuntimeError(_FROZEN)
-        if function.overloadpacket is _aten.to:  # which arrives here only in inference mode
-            return function.decompose(*args, **kwargs or {})
+    def _on_storage(self, function: torch._ops.OpOverload, given: dict) -> object:
+        """Copy or transpose the tensor, or select experts."""
+        parts, layout = self.parts, self.expert_layout
+        if function.overloadpacket in (_aten.detach, _aten.alias, _aten.clone):
+            return ExpertWeight(parts, layout)
+        if function is _aten._to_copy.default and given.get("dtype") in (None, *FLOATS):
+            return ExpertWeight([part.to(given.get("device"), given.get("dtype")) for part in parts], layout)
+        if function is _aten.transpose.int and {given["dim0"] % 3, given["dim1"] % 3} == {1, 2}:
+            return ExpertWeight(parts, replace(layout, is_transposed=not layout.is_transposed))
 
-        with torch.inference_mode(False) if function.is_view else contextlib.nullcontext():
-            if isinstance(args[0], ExpertWeight) and (result := _on_parts(function, args[0], given)) is not None:
-                return result
-            args, kwargs = tree_map_only(ExpertWeight, ExpertWeight.dequantize, (args, kwargs))
-            return function(*args, **kwargs or {})
+        experts = range(layout.experts)
+        if function is _aten.select.int and given["dim"] in (0, -3):
+            return self.decode_expert(experts[given["index"]])
+        if function is _aten.index.Tensor and len(given["indices"]) == 1 and given["indices"][0].dtype is torch.int64:
+            (indices,) = given["indices"]
+            chosen = self.decode_experts([experts[index] for index in indices.flatten().tolist()])
+            return chosen.view(*indices.shape, *self.shape[1:])
+        return None
 
 
 def is_grouped_fallback(function: object) -> bool:
@@ -142,37 +141,17 @@ def is_grouped_fallback(function: object) -> bool:
     return getattr(function, "_qualified_op_name", None) == "transformers::grouped_mm_fallback"
 
 
-def _on_parts(function: torch._ops.OpOverload, weight: ExpertWeight, given: dict) -> Tensor | None:
-    """Return the result of an operator that copies the tensor or selects experts, or None for any other."""
-    parts, layout = weight.parts, weight.expert_layout
-    if function.overloadpacket in (_aten.detach, _aten.alias, _aten.clone):
-        return ExpertWeight(parts, layout)
-    if function is _aten._to_copy.default and given.get("dtype") in (None, *FLOATS):
-        return ExpertWeight([part.to(given.get("device"), given.get("dtype")) for part in parts], layout)
-    if function is _aten.transpose.int and {given["dim0"] % 3, given["dim1"] % 3} == {1, 2}:
-        return ExpertWeight(parts, replace(layout, is_transposed=not layout.is_transposed))
-
-    experts = range(layout.experts)
-    if function is _aten.select.int and given["dim"] in (0, -3):
-        return weight.decode_expert(experts[given["index"]])
-    if function is _aten.index.Tensor and len(given["indices"]) == 1 and given["indices"][0].dtype is torch.int64:
-        (indices,) = given["indices"]
-        chosen = weight.dequantize([experts[index] for index in indices.flatten().tolist()])
-        return chosen.view(*indices.shape, *weight.shape[1:])
-    return None
-
-
 def _grouped_matmul(
     x: Tensor, weight: Tensor, offs: Tensor | None = None, *others: object, **named: object
 ) -> Tensor | None:
     """Multiply the rows from ``offs[e - 1]`` to ``offs[e]`` by expert e. Return None for any other use."""
     has_options = any(value is not None for value in (*others, *named.values()))
-    if has_options or offs is None or isinstance(x, ExpertWeight) or x.ndim != 2:
+    if has_options or offs is None or is_stored(x) or x.ndim != 2:
         return None
     if not (isinstance(weight, ExpertWeight) and weight.expert_layout.is_transposed):
         return None
     if weight.requires_grad and torch.is_grad_enabled():
-        raise RuntimeError(_FROZEN)
+        raise RuntimeError(weight.FROZEN)
 
     bounds = [0, *offs.tolist(), len(x)]
     *groups, rest = x.split([end - start for start, end in itertools.pairwise(bounds)])

@@ -14,9 +14,8 @@ from torch.autograd.function import FunctionCtx
 from ...ops.autograd import below_autograd, eager_apply, must_be_composed, overload, wants_grad
 from ...ops.int8 import Passes, forward_arguments, in_backward
 from . import read_ahead
-from .expert_weight import ExpertWeight
 from .gguf_blocks import FORMATS
-from .gguf_weight import GgufWeight
+from .stored_weight import block_formats, storages_of
 
 #: The kinds of the operator: SiLU, and GELU with the tanh approximation.
 ACTIVATIONS = (F.silu, functools.partial(F.gelu, approximate="tanh"))
@@ -65,11 +64,11 @@ class Experts:
     biases: Sequence[Tensor] = ()
     factors: Sequence[Tensor] = ()
     allows_int16: bool = False
-    mapped: Sequence[ExpertWeight] = ()
+    mapped: Sequence[Tensor] = ()
 
     @property
     def is_quantized(self) -> bool:
-        return isinstance(self.matrices[-1], GgufWeight)
+        return bool(block_formats(self.matrices[-1]))
 
     def compute(self, x: Tensor, routing: Routing, int8: Passes = "off") -> Tensor:
         """Return the weighted sum of each token's experts. It is differentiable in x, the weights and the factors."""
@@ -96,12 +95,9 @@ class Experts:
     def _arguments(self) -> tuple[object, ...]:
         matrices, block_sizes = [], []
         for matrix in self.matrices:
-            if isinstance(matrix, GgufWeight):
-                matrices.append(matrix.blocks.unflatten(0, (self.count, -1)))
-                block_sizes.append(FORMATS[matrix.format].nbytes)
-            else:
-                matrices.append(matrix)
-                block_sizes.append(0)
+            ((tensor, format),) = storages_of(matrix)
+            matrices.append(tensor.unflatten(0, (self.count, -1)) if format else tensor)
+            block_sizes.append(FORMATS[format].nbytes if format else 0)
 
         kind, *constants, is_interleaved = self.gate
         gate = kind, constants, is_interleaved
@@ -145,7 +141,7 @@ class _Experts(torch.autograd.Function):
         output, projected = experts.forward(x, Routing(indices, weights), int8)
 
         # Blocks never change, and hooks that offload saved tensors would copy them.
-        is_saved = not any(isinstance(each, GgufWeight) for each in experts.matrices)
+        is_saved = not any(map(block_formats, experts.matrices))
         saved, kept = (experts.matrices, ()) if is_saved else ((), experts.matrices)
         ctx.save_for_backward(projected, x, indices, weights, *factors, *saved)
         ctx.experts = replace(experts, matrices=kept, factors=())

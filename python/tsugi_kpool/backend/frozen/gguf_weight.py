@@ -3,34 +3,32 @@
 It is the weight of an ordinary ``nn.Linear`` or ``nn.Embedding``. Any other code that reads it gets decoded values.
 """
 
-import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.autograd.function import FunctionCtx
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from ... import ops
-from ...ops.quantized import Sizes, quantized_linear
+from ...ops.frozen import Blocks, FrozenWeight, Precision, Sizes
 from ..core.plan import FLOATS, compute_dtype
 from .gguf_blocks import FORMATS, decode
+from .stored_weight import Storage, StoredWeight, is_stored
 
 _aten = torch.ops.aten
 #: The values that torch decodes at once, on the CPU and elsewhere.
 _CPU_CHUNK, _DEVICE_CHUNK = 2**21, 2**26
-_FROZEN = (
-    "the weights of a GGUF model cannot be trained or changed. Train a LoRA adapter without modules_to_save, "
-    "and merge it with `tsugi-kpool export ADAPTER FOLDER --mode merged`"
-)
 
 
-class GgufWeight(Tensor):
+class GgufWeight(StoredWeight):
     """``blocks`` has the bytes of each row, and ``format`` is GGUF's name of their type, such as "Q4_K"."""
 
+    FROZEN = (
+        "the weights of a GGUF model cannot be trained or changed. Train a LoRA adapter without modules_to_save, "
+        "and merge it with `tsugi-kpool export ADAPTER FOLDER --mode merged`"
+    )
     blocks: Tensor
-    format: str
 
     @staticmethod
     def __new__(cls: type["GgufWeight"], blocks: Tensor, format: str, columns: int, dtype: torch.dtype) -> "GgufWeight":
@@ -44,9 +42,8 @@ class GgufWeight(Tensor):
     def __repr__(self) -> str:  # type: ignore[override]
         return f"GgufWeight({self.format}, size={tuple(self.shape)}, dtype={self.dtype}, device={self.device})"
 
-    @property
-    def nbytes(self) -> int:  # type: ignore[override]
-        return self.blocks.nbytes
+    def storages(self) -> list[Storage]:
+        return [Storage(self.blocks, self.format)]
 
     @property
     def sizes(self) -> Sizes:
@@ -88,86 +85,64 @@ class GgufWeight(Tensor):
         with torch._C.DisableTorchFunctionSubclass():
             return (_linear if function is F.linear else function)(*args, **kwargs or {})
 
-    @classmethod
-    def __torch_dispatch__(  # type: ignore[override]
-        cls, function: torch._ops.OpOverload, types: object, args: tuple = (), kwargs: dict | None = None
-    ) -> object:
-        given = dict(zip((each.name for each in function._schema.arguments), args)) | (kwargs or {})
-        written = [given.get(each.name) for each in function._schema.arguments if each.is_write]
-        if any(isinstance(each, GgufWeight) for each in tree_leaves(written)):
-            raise RuntimeError(_FROZEN)
-        if function.overloadpacket is _aten.to:  # which arrives here only in inference mode
-            return function.decompose(*args, **kwargs or {})
+    def _on_storage(self, function: torch._ops.OpOverload, given: dict) -> object:
+        """Copy the matrix, or select rows of it."""
+        blocks, is_along_rows = self.blocks, given.get("dim", 0) in (0, -2)
+        if function.overloadpacket in (_aten.detach, _aten.alias, _aten.clone):
+            return self.with_blocks(blocks)
+        if function is _aten._to_copy.default and given.get("dtype") in (None, *FLOATS):
+            return self.with_blocks(blocks.to(given.get("device")), given.get("dtype"))
 
-        with torch.inference_mode(False) if function.is_view else contextlib.nullcontext():
-            if isinstance(args[0], GgufWeight) and (result := _on_blocks(function, args[0], given)) is not None:
-                return result
-            args, kwargs = tree_map_only(GgufWeight, GgufWeight.dequantize, (args, kwargs))
-            return function(*args, **kwargs or {})
-
-
-def _on_blocks(function: torch._ops.OpOverload, weight: GgufWeight, given: dict) -> Tensor | list[GgufWeight] | None:
-    """Return the result of an operator that copies the matrix or selects rows of it, or None for any other."""
-    blocks, is_along_rows = weight.blocks, given.get("dim", 0) in (0, -2)
-    if function.overloadpacket in (_aten.detach, _aten.alias, _aten.clone):
-        return weight.with_blocks(blocks)
-    if function is _aten._to_copy.default and given.get("dtype") in (None, *FLOATS):
-        return weight.with_blocks(blocks.to(given.get("device")), given.get("dtype"))
-
-    if function is _aten.slice.Tensor and is_along_rows:
-        return weight.with_blocks(blocks[given.get("start") : given.get("end") : given.get("step")])
-    if function is _aten.split.Tensor and is_along_rows:
-        return [*map(weight.with_blocks, blocks.split(given["split_size"]))]
-    if function is _aten.select.int and is_along_rows:
-        return weight.with_blocks(blocks[given["index"]][None]).dequantize()[0]
-    if function is _aten.embedding.default:
-        rows = weight.with_blocks(blocks.index_select(0, given["indices"].flatten()))
-        return rows.dequantize().view(*given["indices"].shape, weight.shape[1]).clone()
-    return None
+        if function is _aten.slice.Tensor and is_along_rows:
+            return self.with_blocks(blocks[given.get("start") : given.get("end") : given.get("step")])
+        if function is _aten.split.Tensor and is_along_rows:
+            return [*map(self.with_blocks, blocks.split(given["split_size"]))]
+        if function is _aten.select.int and is_along_rows:
+            return self.with_blocks(blocks[given["index"]][None]).dequantize()[0]
+        if function is _aten.embedding.default:
+            rows = self.with_blocks(blocks.index_select(0, given["indices"].flatten()))
+            return rows.dequantize().view(*given["indices"].shape, self.shape[1]).clone()
+        return None
 
 
 def _linear(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     """Unlike torch's own function, this keeps no decoded weight for the backward pass."""
-    if isinstance(input, GgufWeight) or not isinstance(weight, GgufWeight):
+    if is_stored(input) or not isinstance(weight, GgufWeight):
         return F.linear(input, weight, bias)
     if weight.requires_grad and torch.is_grad_enabled():
-        raise RuntimeError(_FROZEN)
+        raise RuntimeError(weight.FROZEN)
 
     x = input.to(compute_dtype(input))
     bias = None if bias is None else bias.to(x.dtype)
     if ops.available() and x.is_cpu and weight.format in FORMATS and x.dtype in FLOATS:
-        return quantized_linear(x, [weight.blocks], bias, weight.sizes, (False, "off"))
-    y = _DecodingMatmul.apply(x, weight, False)
-    return y if bias is None else y + bias
+        return Blocks([weight.blocks], weight.sizes, weight.format).forward(x, bias)
+    return _InChunks(weight).forward(x, bias)
 
 
-def _product(x: Tensor, weight: GgufWeight, is_backward: bool) -> Tensor:
-    shape = *x.shape[:-1], weight.shape[is_backward]
-    if not x.numel():  # as in the call that precedes a chunked loss
-        return x.new_zeros(shape)
-    if len(weight._chunks()) == 1:
-        values = weight.dequantize(x.dtype)
-        return x @ (values if is_backward else values.T)
+@dataclass(slots=True)
+class _InChunks(FrozenWeight):
+    """Decodes some rows at a time with torch. A CPU computes in float32, because it may only emulate 16 bits."""
 
-    result = x.new_zeros(shape)
-    for rows, values in weight.decoded_rows(x.dtype):
-        if is_backward:
-            result += x[..., rows] @ values
-        else:
-            result[..., rows] = x @ values.T
-    return result
+    weight: GgufWeight
 
-
-class _DecodingMatmul(torch.autograd.Function):
-    """``x W^T``, or ``x W`` in the backward pass. A CPU computes in float32, because it may only emulate 16 bits."""
-
-    @staticmethod
-    def forward(ctx: FunctionCtx, x: Tensor, weight: GgufWeight, is_backward: bool) -> Tensor:
-        vars(ctx)["others"] = weight, not is_backward
-        wide = x.float() if x.is_cpu else x
+    def multiply(self, x: Tensor, bias: Tensor | None, is_backward: bool, precision: Precision) -> Tensor:
         with torch.autocast(x.device.type, enabled=False):
-            return _product(wide, weight, is_backward).to(x.dtype)
+            y = self._product(x.float() if x.is_cpu else x, is_backward).to(x.dtype)
+        return y if bias is None else y + bias
 
-    @staticmethod
-    def backward(ctx: FunctionCtx, grad: Tensor) -> tuple[Tensor, None, None]:
-        return _DecodingMatmul.apply(grad, *vars(ctx)["others"]), None, None
+    def _product(self, x: Tensor, is_backward: bool) -> Tensor:
+        weight = self.weight
+        shape = *x.shape[:-1], weight.shape[is_backward]
+        if not x.numel():  # as in the call that precedes a chunked loss
+            return x.new_zeros(shape)
+        if len(weight._chunks()) == 1:
+            values = weight.dequantize(x.dtype)
+            return x @ (values if is_backward else values.T)
+
+        result = x.new_zeros(shape)
+        for rows, values in weight.decoded_rows(x.dtype):
+            if is_backward:
+                result += x[..., rows] @ values
+            else:
+                result[..., rows] = x @ values.T
+        return result

@@ -12,17 +12,15 @@ import torch
 from torch import Tensor, nn
 
 from ... import ops
-from ...ops.autograd import native, overload, wants_grad
-from ...ops.int8 import Passes, forward_arguments
-from ...ops.quantized import QuantizedWeight, Sizes, quantized_linear
+from ...ops.autograd import wants_grad
+from ...ops.frozen import Blocks, Precision
+from ...ops.int8 import Passes
 from ..core.calls import CALLS, Calls
 from ..core.plan import (
     BY_TORCH,
     Plan,
     class_name,
-    compute_dtype,
     is_autocast,
-    is_hooked,
     is_linear,
     refuse_context,
     refuse_hooks,
@@ -32,6 +30,7 @@ from . import sparse_head
 from .balancing import passes_of
 from .gguf_blocks import FORMATS
 from .gguf_weight import GgufWeight
+from .stored_weight import is_stored
 
 _MODULE = "bitsandbytes.nn.modules."
 #: The layer classes, by name.
@@ -44,8 +43,6 @@ INT8_KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("i
 #: The entry of a CPU with AMX for bfloat16.
 AMX = "bfloat16 GEMM (AMX)"
 INT8: str = BUILD_INFO.get("int8", "off")
-#: Fewer rows, as in generation, have kernels of their own.
-_MIN_FUSED_ROWS = 9
 
 
 def has_instructions(dtype: torch.dtype) -> bool:
@@ -84,7 +81,7 @@ def may_sample(shape: Sequence[int], dtype: torch.dtype, layer: nn.Module | None
 
 
 def is_gguf(layer: nn.Module) -> bool:
-    return isinstance(layer._parameters.get("weight"), GgufWeight) and is_linear(layer)
+    return is_stored(layer._parameters.get("weight")) and is_linear(layer)
 
 
 def is_quantized(layer: nn.Module) -> bool:
@@ -95,37 +92,39 @@ def is_quantized(layer: nn.Module) -> bool:
 class QuantizedPlan(Plan):
     """A call of a quantized layer."""
 
-    weight: list[Tensor]
-    sizes: Sizes
-    format: str
+    weight: Blocks
     op = "quantized_linear"
 
     @classmethod
     def read(cls, layer: Any, args: tuple, kwargs: dict) -> "QuantizedPlan | Refusal":
-        plan = BY_TORCH if args or kwargs else read_layout(layer)
-        return BY_TORCH if isinstance(plan, Refusal) else plan
+        weight = BY_TORCH if args or kwargs else read_layout(layer)
+        return BY_TORCH if isinstance(weight, Refusal) else cls(weight)
 
     def refuse(self, layer: nn.Module, x: Any) -> Refusal | None:
-        if refuse_hooks() or refuse_context(x) or not x.is_cpu or x.shape[-1:] != (self.sizes[1],):
+        if refuse_hooks() or refuse_context(x) or not x.is_cpu or x.shape[-1:] != (self.weight.sizes[1],):
             return BY_TORCH
         return None if x.dtype is torch.float32 or x.dtype in HALF else BY_TORCH
 
     def compute(self, layer: Any, x: Tensor) -> Tensor:
-        allows = _computes_in_half(layer) or is_autocast(x), int8_passes(layer, x)
+        precision = Precision(int8_passes(layer, x), allows_int16=computes_in_half(layer) or is_autocast(x))
         # bitsandbytes changes the dtype only when it trains in int8.
-        if is_autocast(x) and (is_gguf(layer) or (self.format == "int8" and layer.training)):
+        if is_autocast(x) and (is_gguf(layer) or (self.weight.format == "int8" and layer.training)):
             x = x.to(torch.get_autocast_dtype("cpu"))
         bias, dtype = layer._parameters["bias"], matmul_dtype(layer, x.dtype)
         bias = None if bias is None else bias.to(dtype)
         if is_head(layer):
-            return self.logits(x.to(dtype), bias, layer, allows[0]).to(x.dtype)
-        return quantized_linear(x.to(dtype), self.weight, bias, self.sizes, allows).to(x.dtype)
+            return quantized_logits(x.to(dtype), self.weight, bias, layer, precision.allows_int16).to(x.dtype)
+        return self.weight.forward(x.to(dtype), bias, precision).to(x.dtype)
 
-    def logits(self, x: Tensor, bias: Tensor | None, layer: nn.Module | None, allow_int16: bool = False) -> Tensor:
-        """Compute an output layer. ``layer`` is any module that has the model's setting of int8."""
-        matrix = QuantizedWeight(self.weight, self.sizes, x.dtype, allow_int16)
-        is_sparse = may_sample(matrix.shape, x.dtype, layer) and wants_grad(x) and not wants_grad(bias)
-        return sparse_head.linear(x, matrix, bias) if is_sparse else matrix.forward(x, bias)
+
+def quantized_logits(
+    x: Tensor, weight: Blocks, bias: Tensor | None, layer: nn.Module | None, allows_int16: bool = False
+) -> Tensor:
+    """Compute an output layer. ``layer`` is any module that has the model's setting of int8."""
+    precision = Precision(allows_int16=allows_int16)
+    if may_sample(weight.sizes, x.dtype, layer) and wants_grad(x) and not wants_grad(bias):
+        return sparse_head.linear(x, sparse_head.Matmul(weight, weight.sizes[:2], x.dtype, precision), bias)
+    return weight.forward(x, bias, precision)
 
 
 def matmul_dtype(layer: nn.Module, of_input: torch.dtype) -> torch.dtype:
@@ -133,63 +132,36 @@ def matmul_dtype(layer: nn.Module, of_input: torch.dtype) -> torch.dtype:
     return dtype if (dtype := layer.__dict__.get("compute_dtype")) in HALF and has_instructions(dtype) else of_input
 
 
-def _computes_in_half(layer: nn.Module) -> bool:
+def computes_in_half(layer: nn.Module) -> bool:
     """Return whether bitsandbytes would round the operands to 16 bits, which is less precise than the int16 GEMM."""
     return layer.__dict__.get("compute_dtype") in HALF
 
 
-def read_weight(layer: nn.Module, x: Tensor) -> tuple[QuantizedWeight, Tensor | None] | None:
-    """Return the weight and the bias of a base layer, if the operators can fuse its adapters as those of a dense one."""
-    if not (CALLS in layer.__dict__ and is_quantized(layer) and x.is_cpu) or is_hooked(layer):
-        return None
-    dtype = layer.__dict__["compute_dtype"] if _computes_in_half(layer) else x.dtype
-    if dtype is not compute_dtype(x) or dtype is torch.float64 or x.shape[:-1].numel() < _MIN_FUSED_ROWS:
-        return None
-
-    plan, bias = read_layout(layer), layer._parameters["bias"]
-    if isinstance(plan, Refusal):
-        return None
-    return QuantizedWeight(plan.weight, plan.sizes, dtype), None if bias is None else bias.to(dtype)
-
-
-def lora_without_grad(
-    layer: nn.Module, x: Tensor, A: list[Tensor], B: list[Tensor], scaling: list[float]
-) -> Tensor | None:
-    """Compute a base layer and its adapters in one call, as token generation needs. Return None for any other base layer."""
-    is_accelerated = CALLS in layer.__dict__ and is_quantized(layer)
-    if not is_accelerated or is_hooked(layer) or is_autocast(x) or not ops.is_eager():
-        return None
-    plan, bias = read_layout(layer), layer._parameters["bias"]
-    if isinstance(plan, Refusal) or not x.is_cpu:
-        return None
-    if x.dtype is torch.float64 or matmul_dtype(layer, x.dtype) is not x.dtype:
-        return None
-    args = plan.weight, None if bias is None else bias.to(x.dtype), *plan.sizes, False, _computes_in_half(layer)
-    return native(overload("_quantized_linear"), x, *args, A, B, scaling, *forward_arguments(int8_passes(layer, x)))
-
-
-def read_layout(layer: Any) -> QuantizedPlan | Refusal:
-    """Return the plan for a quantized layer, or the reason why its own code must compute it."""
+def read_layout(layer: Any) -> Blocks | Refusal:
+    """Return the weight of a quantized layer, or the reason why its own code must compute it."""
     weight = layer._parameters.get("weight")
-    if type(weight) is GgufWeight:
-        return read_gguf(weight)
+    if (blocks := read_gguf(weight)) is not None:
+        return blocks
     # Every attribute of bitsandbytes' parameter classes goes through a Python __torch_function__; those of .data do not.
     if weight is None or not (data := weight.data).is_cpu:
         return Refusal("the weight is not on the CPU")
     return _read_int8(layer, weight) if "state" in layer.__dict__ else _read_4bit(layer, weight, data)
 
 
-def read_gguf(weight: GgufWeight) -> QuantizedPlan | Refusal:
+def read_gguf(weight: Tensor | None) -> Blocks | Refusal | None:
+    """Return None for any weight that is not a matrix of GGUF."""
+    if type(weight) is not GgufWeight:
+        return None
     if not weight.blocks.is_cpu:
         return Refusal("the weight is not on the CPU")
     if weight.format not in FORMATS:
         return Refusal(f"there is no kernel for {weight.format}")
     if weight.requires_grad:
         return Refusal("the weight is trained")
-    return QuantizedPlan([weight.blocks], weight.sizes, weight.format)
+    return Blocks([weight.blocks], weight.sizes, weight.format)
 
 
-def _read_4bit(layer: Any, weight: Any, data: Tensor) -> QuantizedPlan | Refusal:
+def _read_4bit(layer: Any, weight: Any, data: Tensor) -> Blocks | Refusal:
     state = getattr(weight, "quant_state", None)
     if state is None:
         return Refusal("the weight has no quant_state (it is not quantized yet, or sharded)")
@@ -210,10 +182,10 @@ def _read_4bit(layer: Any, weight: Any, data: Tensor) -> QuantizedPlan | Refusal
     for tensor in floats:
         if tensor.dtype is not torch.float32:
             return Refusal(f"the quantization scales are {tensor.dtype}")
-    return QuantizedPlan(tensors, (outputs, inputs, state.blocksize), state.quant_type.upper())
+    return Blocks(tensors, (outputs, inputs, state.blocksize), state.quant_type.upper())
 
 
-def _read_int8(layer: Any, weight: Any) -> QuantizedPlan | Refusal:
+def _read_int8(layer: Any, weight: Any) -> Blocks | Refusal:
     # The first call of bitsandbytes' own forward moves the codes and scales from the weight to the layer's state.
     holder = weight if getattr(weight, "CB", None) is not None else layer.state
     codes, scales = holder.CB, holder.SCB
@@ -224,7 +196,7 @@ def _read_int8(layer: Any, weight: Any) -> QuantizedPlan | Refusal:
         return Refusal(f"the weight is not a contiguous int8 matrix of [{outputs}, {inputs}]")
     if scales.dtype is not torch.float32:
         return Refusal(f"the quantization scales are {scales.dtype}")
-    return QuantizedPlan([_bytes(codes), scales], (outputs, inputs, inputs), "int8")
+    return Blocks([_bytes(codes), scales], (outputs, inputs, inputs), "int8")
 
 
 def _bytes(codes: Tensor) -> Tensor:

@@ -14,8 +14,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from ...util.pages import fetch_pages
-from .expert_weight import ExpertWeight
-from .gguf_weight import GgufWeight
+from .stored_weight import is_stored, storages_of
 
 #: The layers that are read beyond the current one.
 LAYERS_AHEAD = 2
@@ -62,7 +61,7 @@ def enable(model: nn.Module, head: Tensor) -> None:
 
     reader = _Reader([[*_spans(weights)] for weights in (*layers.values(), [head])])
     for index, weights in enumerate(layers.values()):
-        experts = [weight for weight in weights if isinstance(weight, ExpertWeight)]
+        experts = [weight for weight in weights if is_stored(weight) and weight.ndim == 3]
         if sum(weight.nbytes for weight in experts) >= _LEAST_BYTES:
             for each in experts:
                 _places[stored_tensors(each)[0]] = reader, index
@@ -71,7 +70,7 @@ def enable(model: nn.Module, head: Tensor) -> None:
 def note_use(weights: Sequence[Tensor], rows: int, is_backward: bool) -> None:
     """Call this before a layer multiplies ``rows`` rows (tokens times top-k) by its experts. It does not wait."""
     weight = weights[0]
-    if not isinstance(weight, ExpertWeight) or rows < _LEAST_ROWS * weight.expert_layout.experts:
+    if rows < _LEAST_ROWS * len(weight):
         return
 
     if place := _places.get(stored_tensors(weight)[0]):
@@ -87,15 +86,14 @@ def evictable_bytes(mapped: float, layers: int) -> float:
 
 def mapped_bytes(model: nn.Module) -> int:
     """Return the bytes of the experts and the blocks that are parts of a mapped file, which torch has not allocated."""
-    weights = [each for each in model.parameters() if isinstance(each, ExpertWeight | GgufWeight) and each.is_cpu]
+    weights = [each for each in model.parameters() if is_stored(each) and each.is_cpu]
     storages = [(stored.untyped_storage(), stored.nbytes) for each in weights for stored in stored_tensors(each)]
     return sum(nbytes for storage, nbytes in storages if not storage.resizable() and storage.nbytes() > nbytes)
 
 
 def stored_tensors(weight: Tensor) -> list[Tensor]:
     """Return the plain tensors that hold a weight."""
-    parts = weight.parts if isinstance(weight, ExpertWeight) else [weight]
-    return [part.blocks if isinstance(part, GgufWeight) else part for part in parts]
+    return [each.tensor for each in storages_of(weight)]
 
 
 def _spans(weights: list[Tensor]) -> Iterator[range]:

@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.autograd.function import FunctionCtx
 
 from ...ops.autograd import eager_apply, in_dispatch_mode, must_be_composed
+from ...ops.frozen import EXACT, Dense, Precision
 from ...util import system
 from ...util.tensors import cpu_capabilities
 
@@ -77,6 +78,23 @@ def product_of(a: Tensor, b: Tensor) -> Tensor:
         for index, (block, part) in enumerate(zip(b.split(size), rows.split(size, 1))):
             out.addmm_(part, _scratch.copy_of(block), beta=min(index, 1))
     return out.unflatten(0, a.shape[:-1])
+
+
+class Widened(Dense):
+    """A frozen weight that torch multiplies in float32, because the native library is missing."""
+
+    __slots__ = ()
+    widened_to = torch.float32
+
+    def forward(self, x: Tensor, bias: Tensor | None = None, precision: Precision = EXACT) -> Tensor:
+        y = product_of(x.float(), self.tensor.t())
+        return y if bias is None else y.add_(bias)
+
+    def backward(self, grad: Tensor, precision: Precision = EXACT) -> Tensor:
+        return product_of(grad.float(), self.tensor)
+
+    def add_backward(self, dx: Tensor, grad: Tensor) -> Tensor:
+        return dx.add_(self.backward(grad))
 
 
 class _Context(FunctionCtx):

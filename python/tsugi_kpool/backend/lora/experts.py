@@ -19,16 +19,16 @@ from torch.autograd.graph import get_gradient_edge
 from torch.nn.parameter import Parameter
 from torch.utils._pytree import tree_map
 
-from ...ops.experts import lora_experts_onto
-from ...ops.grouped import Factors, can_accumulate, grouped_linear
+from ...ops.experts import can_accumulate, grouped_linear, lora_experts_onto
 from ...ops.selftest import dtype_name
 from ..core.calls import CALLS
 from ..core.plan import ADAPTER_DTYPES, INACTIVE, PARAMETER, Plan, refuse_context, refuse_hooks, refuse_state
 from ..core.recompute import other_hooks
 from ..core.refusal import Refusal
 from ..frozen.dense import FastMatmulMode, fast, gains_now
-from ..frozen.expert_weight import ExpertWeight, is_grouped_fallback
-from .shared_input import keeps_float32
+from ..frozen.expert_weight import is_grouped_fallback
+from ..frozen.stored_weight import is_stored
+from .linear import keeps_float32
 
 # Modules whose forward is safe with the proxy. A custom autograd.Function would hide how the weight is used.
 _KNOWN_FORWARDS = ("transformers.models.", "torch.nn.modules.")
@@ -107,7 +107,7 @@ def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | Refusal:
     while "base_layer" in module._modules:
         module = module._modules["base_layer"]
     weight = module._parameters.get(layer.parameter_name)
-    if type(weight) not in (Parameter, ExpertWeight) or weight.layout is not torch.strided:
+    if not (type(weight) is Parameter or is_stored(weight)) or weight.layout is not torch.strided:
         return Refusal(
             "the parameter is not a plain nn.Parameter of its module (parametrised, quantised, sharded or offloaded)"
         )
@@ -279,9 +279,9 @@ class FactoredWeight:
 
     def multiply_groups(self, x: Tensor, ends: Tensor) -> Tensor:
         """Return x W with the adapters from one autograd node. Rows are sorted by expert."""
-        factors, tokens = Factors(*self._factors_for(x, transposed=False), self.scaling), self.use.tokens
+        (A, B), tokens = self._factors_for(x, transposed=False), self.use.tokens
         with torch.autocast("cuda", enabled=False):
-            return grouped_linear(x, self.base, ends, factors, tokens, _rows_of(x, tokens))
+            return grouped_linear(x, self.base, ends, A, B, self.scaling, tokens, _rows_of(x, tokens))
 
     def add_one(self, y: Tensor, x: Tensor, transposed: bool) -> Tensor:
         """Add the adapters of a single expert to all rows."""
@@ -424,7 +424,7 @@ def _accumulating(
     """Like :func:`_grouped`, but from one autograd node where that is possible."""
     has_options = bool(others) or any(value is not None for value in named.values())
     is_usual = isinstance(weight, FactoredWeight) and weight.ndim == 3 and weight.ids is None and not has_options
-    if is_usual and offs is not None and type(weight.base) is not ExpertWeight and can_accumulate(x, weight.base):
+    if is_usual and offs is not None and not is_stored(weight.base) and can_accumulate(x, weight.base):
         return weight.multiply_groups(x, offs)
     return _grouped(function, x, weight, offs, *others, **named)
 

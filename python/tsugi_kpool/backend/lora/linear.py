@@ -1,18 +1,23 @@
-"""LoRA on linear layers: fused with the base matmul if that is dense, otherwise added to the base layer's output."""
+"""LoRA on linear layers. Each call is read into a :class:`LinearPlan`, which chooses one of four routes.
+
+Layers that read one input, such as q, k and v, are computed together inside :class:`SharedInput`.
+"""
 
 import functools
-from collections.abc import Mapping, Sequence
+import threading
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
+from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 
 from ... import ops
-from ...ops import selftest
-from ...ops.autograd import Weight, native, overload
-from ...ops.int8 import forward_arguments
-from ...ops.quantized import QuantizedWeight
+from ...ops import autocast, lora, selftest
+from ...ops.autograd import wants_grad
+from ...ops.frozen import Precision
+from ...ops.lora import KERNELS, Group, Layer
 from ...util.warn import warn_user
 from ..core.calls import CALLS
 from ..core.plan import (
@@ -24,6 +29,8 @@ from ..core.plan import (
     in_dispatch_mode,
     is_autocast,
     is_dense,
+    is_hooked,
+    is_idle,
     read_adapters,
     refuse_call,
     refuse_device,
@@ -32,14 +39,28 @@ from ..core.plan import (
     weight_of,
 )
 from ..core.refusal import Refusal
-from ..frozen import dequantized
-from ..frozen.dense import is_widened
-from ..frozen.quantized import int8_passes, lora_without_grad, read_weight
-from . import group, matmuls, shared_input
+from ..frozen import dense
+from ..frozen.base_layer import Base, is_launched, read_dense, read_quantized
+from ..frozen.quantized import computes_in_half, int8_passes, is_quantized
+from . import chain
 from .adapters import Adapter, is_dora, read_each
 from .dora import read_dora
+from .matmuls import MATMULS, add_adapters, as_rows
 from .replicated import ReplicatedPlan
 from .rows import ARROW, MIXED, Gate, Runs, is_gated, onto_runs, read_arrow, read_gate
+
+#: The routes of a call, by the names that the report gives them.
+FUSED = "lora_linear"  # the kernels compute the base layer and its adapters
+ADDED = "lora_delta"  # the base layer is called, and the kernels add the adapters
+DECODING = "quantized_linear"  # the CPU's kernels for generation compute a quantized layer and its adapters
+BY_MATMULS = "addmm"  # torch's matmuls compute the adapters
+
+#: The largest launch-bound frozen matmul, in multiply-adds: about 0.1 ms for forward and backward on an H100.
+_SHORT = 1 << 34
+#: Above this rank, the backward kernels' partial sums take more time than their fusion saves.
+_MOST_RANK = 32
+#: The sum of the ranks up to which a GPU reads float32 adapters faster than autocast casts them.
+_MOST_FLOAT32_COLUMNS = 32
 
 
 @dataclass(frozen=True)
@@ -69,7 +90,7 @@ class LinearKind:
         return LinearPlan(base, is_dense(base), self.widen, [adapters], gate, is_one_group=True)
 
     def idle_op(self, layer: Any) -> str:
-        return "lora_linear" if is_dense(layer._modules[self.base]) else "lora_delta"
+        return FUSED if is_dense(layer._modules[self.base]) else ADDED
 
     def refuse_layer(self, layer: Any) -> Refusal | None:
         return None
@@ -77,7 +98,7 @@ class LinearKind:
 
 @dataclass(slots=True, eq=False)
 class LinearPlan(Plan):
-    """One call of a linear LoRA layer. Base layers that :meth:`_frozen` does not cover are called as modules."""
+    """One call of a linear LoRA layer."""
 
     base: Any
     dense: bool  # compute W x here instead of calling the base layer
@@ -87,6 +108,7 @@ class LinearPlan(Plan):
     offset: Tensor | None = None  # the sum of the adapters' scaled biases
     is_one_group: bool = False  # which has all of the layer's adapters
     has_kernels: bool = True  # whether the device runs the LoRA kernels; set by refuse()
+    frozen: Base | None = None  # the base layer, unless it must be called; set by choose_route()
 
     @classmethod
     def of(cls, base: Any, widen: bool, adapters: list[Adapter]) -> Any:
@@ -104,7 +126,7 @@ class LinearPlan(Plan):
 
     @property
     def op(self) -> str:  # type: ignore[override]
-        return "lora_linear" if self.dense else "lora_delta"
+        return FUSED if self.dense else ADDED
 
     @property
     def is_plain(self) -> bool:
@@ -116,7 +138,7 @@ class LinearPlan(Plan):
             return reason
         if reason := refuse_device(x):
             self.has_kernels = False
-            has_matmuls = device_type(x) in LAUNCHED or is_widened(self.base)
+            has_matmuls = is_launched(x) or dense.is_widened(self.base)
             if self.gate is not None or not has_matmuls or not ops.is_eager():
                 return reason
             if x.is_cuda and compute_dtype(x) is torch.bfloat16:
@@ -124,129 +146,198 @@ class LinearPlan(Plan):
         return refuse_operands(layer, x, self.groups[0][0][0])
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
-        if self.takes_matmuls(x) or self._is_launch_bound(layer, x):
-            member = self.as_member(x)
-            outputs = member and _compute(self.engine_of_torch(), x, {layer: (self, member)})
-            return outputs[layer] if outputs else self._by_torch(x)
-        if self.dense and self._is_inference(x):
-            return self._without_grad(x)
-        weights = None if self.gate is None else self.gate.weights(layer, x)
-        if isinstance(weights, Runs) or (frozen := self._frozen(x)) is None:
-            if self.is_one_group and weights is None and self.groups[0][3] == 0.0 and not torch.is_grad_enabled():
-                if (y := lora_without_grad(self.base, x, *self.groups[0][:3])) is not None:
-                    return y
-            return self.add(self.base(x), x, weights)
-        (A, B, scaling, p), *others = self.groups
-        weight, bias = frozen[0], self._with_offset(frozen[1], frozen[0].dtype)
-        rng = None if p == 0.0 else ops.draw_rng(x.device)
-        y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, int8=int8_passes(self.base, x))
-        self.count_base(weight)
+        row_weights = None if self.gate is None else self.gate.weights(layer, x)
+        if not ops.is_eager():
+            return self._by_public_operators(x, row_weights)
+
+        route = self.choose_route(x, row_weights)
+        layer.__dict__[CALLS].routes[route] += 1
+        if route is FUSED:
+            return self._fused(x, row_weights)  # type: ignore[arg-type]
+        if route is ADDED:
+            return self.add(self.base(x), x, row_weights)
+        if route is DECODING:
+            return self._decoding(x)
+        return self._by_matmuls(x)
+
+    def choose_route(self, x: Tensor, row_weights: Tensor | Runs | None = None, is_alone: bool = True) -> str:
+        """Read the base layer, and return the route of an eager call."""
+        frozen = self.frozen = read_dense(self.base) if self.dense else read_quantized(self.base, x)
+        if not self.has_kernels or (is_launched(x) and self._prefers_matmuls(x, is_alone)):
+            return BY_MATMULS
+        if frozen is None or isinstance(row_weights, Runs):
+            return ADDED
+        if frozen.blocks is None:
+            return FUSED
+        return DECODING if self.is_one_group and row_weights is None and not self.groups[0][3] else ADDED
+
+    def _prefers_matmuls(self, x: Tensor, is_alone: bool) -> bool:
+        """Return whether torch's matmuls are faster than the kernels on this GPU."""
+        A, B, _, dropout_p = self.groups[0]
+        dtype = compute_dtype(x)
+        # With dropout, or for adapters of a wider dtype, the matmuls need several more passes over x and y.
+        if dropout_p or not self.is_plain or not (A[0].dtype is dtype or is_autocast(x)):
+            return False
+        if len(A) > 1 or len(A[0]) > _MOST_RANK:
+            return min(map(len, A)) > _MOST_RANK
+
+        # With one adapter that needs no cast, the matmuls have the lowest launch overhead.
+        if is_alone and A[0].dtype is dtype and 0 < x.numel() * len(B[0]) <= _SHORT:
+            return True
+        adapters = torch.float32 if keeps_float32(x, A) else dtype
+        return selftest.slowness(x.device, selftest.LORA, dtype, adapters) is not None
+
+    def _fused(self, x: Tensor, row_weights: Tensor | None) -> Tensor:
+        assert self.frozen is not None
+        weight, bias, dtype, _ = self.frozen
+        bias = self._with_offset(bias, dtype)
+        first, *others = self.groups
+
+        layer = Layer(*first, _draw(first, x), row_weights, weight, bias, int8_passes(self.base, x))
+        y = _by_kernels(x, layer)
         for adapters in others:
             y = _onto(y, x, False, adapters)
-        return self._in_base_dtype(y, x)
+        return self.in_base_dtype(y, x)
 
-    def engine_of_torch(self) -> group.Engine:
-        return group.Widened if is_widened(self.base) else group.Matmuls
+    def _decoding(self, x: Tensor) -> Tensor:
+        assert self.frozen is not None and self.frozen.blocks is not None
+        precision = Precision(int8_passes(self.base, x), computes_in_half(self.base))
+        return self.frozen.blocks.multiply_adapted(x, self.frozen.bias, self.groups[0][:3], precision)
 
-    def _is_inference(self, x: Tensor) -> bool:
-        if torch.is_grad_enabled() or is_autocast(x):
+    def _by_matmuls(self, x: Tensor) -> Tensor:
+        if self.can_join_group(x, BY_MATMULS):
+            return _compute_group(x, [self], BY_MATMULS)[0]
+
+        rows = as_rows(x)
+        if self.frozen is not None and self.frozen.weight.widened_to is None:
+            weight, bias, dtype, _ = self.frozen
+            rows = rows.to(compute_dtype(x))  # once for all matmuls
+            y = add_adapters(weight.forward(rows, self._with_offset(bias, dtype)), rows, self.groups, True)
+            return self.in_base_dtype(y.view(*x.shape[:-1], y.shape[1]), x)
+
+        # Only quantized layers are known to keep no reference to their output, and to take any leading sizes.
+        is_known = is_quantized(self.base) and not is_hooked(self.base)
+        y = self.base(rows) if is_known else as_rows(self.base(x))
+        y = add_adapters(y, rows, self.groups, may_overwrite=is_known and not y._is_view())
+        y = y.view(*x.shape[:-1], y.shape[1])
+        return y if self.offset is None else (y + self.offset).to(y.dtype)
+
+    def _by_public_operators(self, x: Tensor, row_weights: Tensor | Runs | None) -> Tensor:
+        """``torch.compile`` traces this."""
+        if not self.dense or isinstance(row_weights, Runs):
+            return self.add(self.base(x), x, row_weights)
+
+        weight = weight_of(self.base)
+        bias = self._with_offset(self.base._parameters["bias"], weight.dtype)
+        first, *others = self.groups
+        y = dense.lora_linear(x, weight, bias, *first, _draw(first, x), row_weights, int8=int8_passes(self.base, x))
+        for adapters in others:
+            y = _onto(y, x, False, adapters)
+        return y
+
+    def add(self, y: Tensor, x: Tensor, row_weights: Tensor | Runs | None = None) -> Tensor:
+        """Return y plus the adapters' output for x."""
+        if self.offset is not None:
+            y = (y + self.offset).to(y.dtype)
+        for adapters in self.groups:
+            y = _onto(y, x, self.widen, adapters, row_weights)
+        return y
+
+    def can_join_group(self, x: Tensor, route: str) -> bool:
+        """Return whether this is the usual training call: a frozen weight and bias, and one trained adapter."""
+        A, B, _, dropout_p = self.groups[0]
+        if self.frozen is None or self.frozen.blocks is not None or not self.is_plain or len(A) > 1:
             return False
-        return self.is_plain and not self.groups[0][3] and ops.is_eager()
+        is_wanted = torch.is_grad_enabled() or dropout_p > 0  # dropout must draw alike without gradients
+        if not (is_wanted and A[0].requires_grad and B[0].requires_grad):
+            return False
 
-    def _without_grad(self, x: Tensor) -> Tensor:
-        """The shortest way to the operator, because generation is bound by the host."""
-        base, (A, B, scaling, _) = self.base, self.groups[0]
-        others = weight_of(base), base._parameters["bias"], A, B, scaling, 0.0, None, None, False
-        return native(overload("_lora_apply"), None, x, *others, *forward_arguments(int8_passes(base, x)))[0]
+        weight, bias, dtype, _ = self.frozen
+        if bias is not None and (bias.requires_grad or bias.dtype is not dtype):
+            return False
+        if x.ndim < 2 or not x.numel() or x.shape[-1] != A[0].shape[1] or dtype is not compute_dtype(x):
+            return False
+        if route is BY_MATMULS and weight.widened_to is None:
+            if not (x.is_contiguous() and (A[0].dtype is dtype or is_autocast(x))):
+                return False
+        return not in_dispatch_mode()  # which may cache the results that the node overwrites
 
-    def as_member(self, x: Tensor) -> group.Member | None:
-        """Describe this call for ``group.py``, or return None unless that covers it."""
-        A, B, scaling, p = self.groups[0]
-        fits = self.is_plain and len(A) == 1 and x.ndim > 1 and x.numel() > 0 and x.shape[-1] == A[0].shape[1]
-        is_wanted = torch.is_grad_enabled() or p > 0  # dropout must draw alike without gradients
-        if not (fits and is_wanted and A[0].requires_grad and B[0].requires_grad):
-            return None
-        if (frozen := self._frozen(x)) is None:
-            return None
-
-        weight, bias = frozen
-        if bias is not None and (bias.requires_grad or bias.dtype is not weight.dtype):
-            return None
-        return group.Member(weight, bias, A[0], B[0], scaling[0], p, int8_passes(self.base, x))
-
-    def count_base(self, weight: Weight) -> None:
-        """The report lists a quantized base layer, whose call an operator has replaced."""
-        if type(weight) is QuantizedWeight:
-            self.base.__dict__[CALLS].fast += 1
-
-    def _in_base_dtype(self, y: Tensor, x: Tensor) -> Tensor:
+    def in_base_dtype(self, y: Tensor, x: Tensor) -> Tensor:
         """bitsandbytes returns the dtype of its input, even under autocast."""
         return y if self.dense or y.dtype is x.dtype else y.to(x.dtype)
-
-    def _frozen(self, x: Tensor) -> tuple[Any, Tensor | None] | None:
-        """Return the base layer's weight and bias, or None if it must be called."""
-        if self.dense:
-            return weight_of(self.base), self.base._parameters["bias"]
-        if not ops.is_eager():
-            return None
-        if device_type(x) not in LAUNCHED:
-            return read_weight(self.base, x)
-        return dequantized.read_weight(self.base, x) if x.shape[:-1].numel() >= dequantized.MIN_ROWS else None
 
     def _with_offset(self, bias: Tensor | None, dtype: torch.dtype) -> Tensor | None:
         if self.offset is None:
             return bias
         return (self.offset if bias is None else bias + self.offset).to(dtype)
 
-    def takes_matmuls(self, x: Tensor) -> bool:
-        """Return whether torch's matmuls compute this call, because the kernels are missing or slower."""
-        if not self.has_kernels:
-            return True
-        if not x.is_cuda:
-            return False
 
-        A, _, _, dropout_p = self.groups[0]
-        dtype = compute_dtype(x)
-        # With dropout, or for adapters of a wider dtype, the matmuls need several more passes over x and y.
-        if dropout_p or not (self.is_plain and (A[0].dtype is dtype or is_autocast(x)) and ops.is_eager()):
-            return False
-        if len(A) > 1 or len(A[0]) > _MOST_RANK:
-            return min(map(len, A)) > _MOST_RANK
+def _by_kernels(x: Tensor, layer: Layer) -> Tensor:
+    """Compute a group of one layer. If the previous layer had the same input, both accumulate into one gradient."""
+    adapter, dtype = id(layer.B[0]), x.dtype
+    if is_autocast(x):
+        layer, dtype = _autocast(x, layer), compute_dtype(x)
 
-        adapters = torch.float32 if shared_input.keeps_float32(x, A) else dtype
-        return selftest.slowness(x.device, selftest.LORA, dtype, adapters) is not None
+    if not (x.requires_grad and torch.is_grad_enabled()):
+        x = x if x.dtype is dtype else x.to(dtype)
+        if wants_grad(layer.A, layer.B, layer.bias, layer.base, layer.row_weights):
+            return lora.compute(x, Group(KERNELS, [layer]))[0]
+        return KERNELS.forward(x, layer)[0]
 
-    def _is_launch_bound(self, layer: Any, x: Tensor) -> bool:
-        """With one adapter that needs no cast, torch's matmuls have the lowest launch overhead."""
-        A, _, _, dropout_p = self.groups[0]
-        device = device_type(x)
-        if device not in LAUNCHED or not self.is_plain or len(A) > 1 or dropout_p:
-            return False
-        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else x.dtype
-        return A[0].dtype is dtype and 0 < x.numel() * layer.out_features <= _SHORT and ops.is_eager()
-
-    def _by_torch(self, x: Tensor) -> Tensor:
-        if not is_widened(self.base) and (frozen := self._frozen(x)) is not None:
-            weight, bias = frozen[0], self._with_offset(frozen[1], frozen[0].dtype)
-            return self._in_base_dtype(matmuls.lora_linear(x, weight, bias, self.groups), x)
-        y = matmuls.lora_delta(self.base, x, self.groups)
-        return y if self.offset is None else (y + self.offset).to(y.dtype)
-
-    def add(self, y: Tensor, x: Tensor, weights: Tensor | Runs | None = None) -> Tensor:
-        """Return y plus the adapters' output for x."""
-        if self.offset is not None:
-            y = (y + self.offset).to(y.dtype)
-        for adapters in self.groups:
-            y = _onto(y, x, self.widen, adapters, weights)
-        return y
+    link = chain.take(x, dtype, adapter)
+    y, *alias = lora.compute(link.x, Group(KERNELS, [layer], is_chained=x.numel() >= chain.MIN_ELEMENTS))
+    if alias:
+        chain.pass_on(x, link, alias[0])
+    return y
 
 
-#: Device types that launch kernels. Small layers are bound by that, and large ones by their passes over memory.
-LAUNCHED = frozenset({"cuda", "mps", "xpu"})
-#: The largest launch-bound frozen matmul, in multiply-adds: about 0.1 ms for forward and backward on an H100.
-_SHORT = 1 << 34
-#: Above this rank, the backward kernels' partial sums take more time than their fusion saves.
-_MOST_RANK = 32
+def _onto(y: Tensor, x: Tensor, widen: bool, adapters: Adapters, row_weights: Tensor | Runs | None = None) -> Tensor:
+    """Add the adapters to a base output, with PEFT's dtypes."""
+    rng = _draw(adapters, x)
+
+    def add(base: Tensor, x: Tensor) -> Tensor:
+        if isinstance(row_weights, Runs):
+            return onto_runs(base, x, *adapters, rng, row_weights)
+        if is_autocast(x) or not ops.is_eager():
+            return ops.lora_delta(base, x, *adapters, rng, row_weights)
+        return _by_kernels(x, Layer(*adapters, rng, row_weights, base=base))
+
+    if is_autocast(x):
+        # bitsandbytes returns the input dtype even under autocast, so the sum is promoted. PEFT always casts it back
+        # for some layer classes, and for the others unless CUDA autocast is enabled.
+        return add(y, x) if widen and torch.is_autocast_enabled() else add(y, x).to(y.dtype)
+    if y.dtype is x.dtype:
+        return add(y, x)
+    # The base layer changed the dtype. PEFT computes the low-rank term in the adapters' dtype, adds and casts back.
+    dtype = adapters[0][0].dtype
+    return (y + add(torch.zeros_like(y, dtype=dtype), x.to(dtype))).to(y.dtype)
+
+
+def _draw(adapters: Adapters, x: Tensor) -> Tensor | None:
+    return ops.draw_rng(x.device) if adapters[3] else None
+
+
+def _autocast(x: Tensor, layer: Layer) -> Layer:
+    """Cast a layer as autocast does for ``F.linear``."""
+    A, B, scaling, dropout_p, rng, row_weights, weight, bias, int8, *_ = layer
+    assert weight is not None
+    dtype = compute_dtype(x)
+    weight = weight.to(dtype)
+    if bias is not None and bias.dtype is not dtype:
+        bias = bias.to(dtype)
+    if not keeps_float32(x, A):
+        A, B = autocast.caster(device_type(x))((A, B))
+    return Layer(A, B, scaling, dropout_p, rng, row_weights, weight, bias, int8)
+
+
+def keeps_float32(x: Tensor, A: Sequence[Tensor]) -> bool:
+    """Return whether adapters skip autocast.
+
+    That pays only beside bfloat16. Beside float16, the kernels multiply float32 adapters in TF32, which is slower.
+    """
+    is_wide = x.is_cuda and A[0].dtype is torch.float32 and torch.is_autocast_enabled("cuda")
+    is_split = is_wide and torch.get_autocast_dtype("cuda") is torch.bfloat16
+    return is_split and sum([a.shape[-2] for a in A]) <= _MOST_FLOAT32_COLUMNS
 
 
 @functools.cache
@@ -258,69 +349,6 @@ def _warn_if_emulated(device: torch.device) -> None:
         )
 
 
-def compute_together(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> dict[nn.Module, Tensor]:
-    """Return the outputs of the first of these layers that can share an autograd node, if there are several."""
-    layer, first = next(iter(plans.items()))
-    if len(plans) < 2 or first.refuse(layer, x) is not None or not ops.is_eager():
-        return {}
-
-    members, takes_matmuls = {}, first.takes_matmuls(x)
-    for layer, plan in plans.items():
-        if refuse_operands(layer, x, plan.groups[0][0][0]) or (member := plan.as_member(x)) is None:
-            break
-        if first.has_kernels and plan.takes_matmuls(x) != takes_matmuls:
-            break
-        members[layer] = plan, member
-    if len(members) < 2:
-        return {}
-    return _compute(first.engine_of_torch() if takes_matmuls else group.Kernels, x, members)
-
-
-def _compute(
-    engine: group.Engine, x: Tensor, layers: Mapping[nn.Module, tuple[LinearPlan, group.Member]]
-) -> dict[nn.Module, Tensor]:
-    """Return the outputs with PEFT's dtypes, or none if the node would compute in others."""
-    is_cast = is_autocast(x)
-    dtype = torch.get_autocast_dtype(device_type(x)) if is_cast else x.dtype
-    members = [member for _, member in layers.values()]
-    # A dispatch mode may cache the results that the node overwrites.
-    if in_dispatch_mode() or any(member.weight.dtype is not dtype for member in members):
-        return {}
-
-    if engine is group.Matmuls:
-        if not (x.is_contiguous() and (is_cast or all(member.a.dtype is dtype for member in members))):
-            return {}
-    elif is_cast and engine is group.Kernels:
-        members = [each if shared_input.keeps_float32(x, [each.a]) else _cast(each, dtype) for each in members]
-    outputs = group.compute(engine, x if x.dtype is dtype else x.to(dtype), members)
-    for plan, member in layers.values():
-        plan.count_base(member.weight)
-    return {layer: plan._in_base_dtype(y, x) for (layer, (plan, _)), y in zip(layers.items(), outputs)}
-
-
-def _cast(member: group.Member, dtype: torch.dtype) -> group.Member:
-    return member._replace(a=member.a.to(dtype), b=member.b.to(dtype))
-
-
-def _onto(result: Tensor, x: Tensor, widen: bool, adapters: Adapters, weights: Tensor | Runs | None = None) -> Tensor:
-    """Add the adapters to a base output, with PEFT's dtypes."""
-    A, B, scaling, p = adapters
-    add: Any = onto_runs if isinstance(weights, Runs) else shared_input.lora_delta
-    rng = None if p == 0.0 else ops.draw_rng(x.device)
-    dtype = result.dtype
-    if is_autocast(x):
-        # bitsandbytes returns the input dtype even under autocast, so the sum is promoted. PEFT always casts it back
-        # for some layer classes, and for the others unless CUDA autocast is enabled.
-        y = add(result, x, A, B, scaling, p, rng, weights)
-        return y if widen and torch.is_autocast_enabled() else y.to(dtype)
-    if dtype is x.dtype:
-        return add(result, x, A, B, scaling, p, rng, weights)
-    # The base layer changed the dtype. PEFT computes the low-rank term in the adapters' dtype, adds and casts back.
-    x = x.to(A[0].dtype)
-    zeros = torch.zeros_like(result, dtype=x.dtype)
-    return (result + add(zeros, x, A, B, scaling, p, rng, weights)).to(dtype)
-
-
 def _read_each(layer: Any, base: Any, widen: bool) -> Plan | Refusal:
     adapters = read_each(layer)
     if isinstance(adapters, Refusal):
@@ -330,3 +358,115 @@ def _read_each(layer: Any, base: Any, widen: bool) -> Plan | Refusal:
     if not all(adapter.is_plain() for adapter in adapters):
         return ReplicatedPlan.of(base, adapters)
     return LinearPlan.of(base, widen, adapters)
+
+
+class SharedInput:
+    """A context in which these layers are expected to be called in this order, with one input.
+
+    The model still calls each layer. The first call computes all, and the others take their results if they get the
+    same tensor. So the outputs do not depend on whether the layers really share their input. A group ends before the
+    first adapted layer that cannot join it, so dropout draws as it does for separate layers.
+
+    Attributes:
+        candidates: How many of the layers had an active adapter when the first was called.
+        is_grouped: Whether several were computed together.
+    """
+
+    def __init__(self, layers: Iterable[nn.Module]):
+        self.candidates, self.is_grouped = 0, False
+        self._layers: list[nn.Module] = [layer for layer in layers if isinstance(layer, BaseTunerLayer)]
+        self._outputs: dict[nn.Module, Tensor] = {}
+        self._x: Tensor | None = None
+        self._state = 0, False, False
+        self._route = FUSED
+
+    def __enter__(self) -> None:
+        self._outer = current.shared
+        current.shared = self
+
+    def __exit__(self, *error: object) -> None:
+        current.shared = self._outer
+
+    def output_of(self, layer: nn.Module, x: Tensor) -> Tensor | None:
+        """Return the layer's output, or None if it must compute that itself."""
+        if layer in self._layers:
+            plans = self._take_plans(layer)
+            route, members = _form_group(plans, x) if len(plans) > 1 and layer in plans else (FUSED, {})
+            if len(members) > 1:
+                self._outputs = dict(zip(members, _compute_group(x, [*members.values()], route)))
+                self._x, self._state, self._route = x, _state_of(x), route
+                self.is_grouped = True
+
+        if x is not self._x or layer not in self._outputs or _state_of(x) != self._state:
+            return None
+        layer.__dict__[CALLS].routes[self._route] += 1
+        return self._outputs.pop(layer)
+
+    def _take_plans(self, first: nn.Module) -> dict[nn.Module, LinearPlan]:
+        layers, self._layers = self._layers[self._layers.index(first) :], []
+        found = ((layer, plan_of(layer)) for layer in layers)
+        active = {layer: plan for layer, plan in found if not is_idle(plan)}
+        self.candidates = len(active)
+
+        plans = {}
+        for layer, plan in active.items():
+            if type(plan) is not LinearPlan:
+                break
+            plans[layer] = plan
+        return plans
+
+
+class _Current(threading.local):
+    shared: SharedInput | None = None
+
+
+current = _Current()
+
+
+def _state_of(x: Tensor) -> tuple[int, bool, bool]:
+    return 0 if x.is_inference() else x._version, torch.is_grad_enabled(), is_autocast(x)
+
+
+def plan_of(layer: nn.Module) -> Plan | Refusal | None:
+    """Return an accelerated layer's plan or fallback reason, or None if it cannot be computed without being called.
+
+    A hook may be what loads a layer's weights, for example.
+    """
+    read = getattr(type(layer), "_tsugi_plan", None)
+    return read(layer) if read is not None and CALLS in layer.__dict__ and not is_hooked(layer) else None
+
+
+def _form_group(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> tuple[str, dict[nn.Module, LinearPlan]]:
+    """Return the route of the first layer, and the layers from it on that can share its autograd node."""
+    layer, first = next(iter(plans.items()))
+    if first.refuse(layer, x) is not None or not ops.is_eager():
+        return FUSED, {}
+
+    route, members = FUSED, dict[nn.Module, LinearPlan]()
+    for layer, plan in plans.items():
+        plan.has_kernels = first.has_kernels
+        if refuse_operands(layer, x, plan.groups[0][0][0]):
+            break
+        own = plan.choose_route(x, is_alone=False)
+        if (members and own is not route) or not plan.can_join_group(x, own):
+            break
+        route, members[layer] = own, plan
+    return route, members
+
+
+def _compute_group(x: Tensor, plans: Sequence[LinearPlan], route: str) -> list[Tensor]:
+    """Return the outputs of one autograd node, with PEFT's dtypes."""
+    is_cast = is_autocast(x)
+    layers = []
+    for plan in plans:
+        assert plan.frozen is not None
+        (adapters,), (weight, bias, dtype, _) = plan.groups, plan.frozen
+        if route is BY_MATMULS:  # which draws and casts inside the node
+            layers.append(Layer(*adapters, None, None, weight, bias))
+        else:
+            layer = Layer(*adapters, _draw(adapters, x), None, weight, bias, int8_passes(plan.base, x))
+            layers.append(_autocast(x, layer) if is_cast else layer)
+
+    group = Group(MATMULS if route is BY_MATMULS else KERNELS, layers)
+    outputs = lora.compute(x if x.dtype is dtype else x.to(dtype), group)
+    return [plan.in_base_dtype(y, x) for plan, y in zip(plans, outputs)]

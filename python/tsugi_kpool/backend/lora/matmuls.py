@@ -1,58 +1,111 @@
-"""LoRA on torch's own matmuls: on a GPU without this package's kernels, and where a layer is bound by its launches.
+"""LoRA on torch's own matmuls: where this package's kernels are missing or slower, and for layers bound by launches.
 
 PEFT casts the input, scales the adapter's output and adds it, which are all passes over memory. Here the matmul with B
 does the scaling and accumulates into the base layer's output.
+
+torch differentiates :func:`add_adapters`. The usual training call has a backward pass of its own in :class:`Matmuls`,
+because one node for a group of layers takes far less host time than torch's node for each matmul and cast.
 """
 
 from collections.abc import Sequence
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
 
 from ...ops import autograd
-from ...ops.autograd import LazyWeight
-from ..core.plan import Adapters, device_type, is_autocast, is_hooked
-from ..frozen import dequantized
-from ..frozen.quantized import is_quantized
+from ...ops.lora import NO_NEED, Engine, Gradients, Layer, Need
+from ..core.plan import Adapters, device_type, is_autocast
 
 
-def lora_linear(x: Tensor, weight: Tensor | LazyWeight, bias: Tensor | None, groups: Sequence[Adapters]) -> Tensor:
-    """Compute a dense layer with its adapters."""
-    rows = _rows_of(x)
-    if is_autocast(x):  # once for all matmuls
-        rows = rows.to(torch.get_autocast_dtype(device_type(x)))
-    y = dequantized.Linear.apply(rows, weight, bias) if isinstance(weight, LazyWeight) else F.linear(rows, weight, bias)
-    y = _add(y, rows, groups, may_overwrite=True)
-    return y.view(*x.shape[:-1], y.shape[1])
-
-
-def lora_delta(base: nn.Module, x: Tensor, groups: Sequence[Adapters]) -> Tensor:
-    """Call any base layer, and add the adapters to its output."""
-    rows = _rows_of(x)
-    # Only bitsandbytes' layers are known to keep no reference to their output, and to take any leading sizes.
-    is_known = is_quantized(base) and not is_hooked(base)
-    y = base(rows) if is_known else _rows_of(base(x))
-    y = _add(y, rows, groups, may_overwrite=is_known and not y._is_view())
-    return y.view(*x.shape[:-1], y.shape[1])
-
-
-def _rows_of(x: Tensor) -> Tensor:
+def as_rows(x: Tensor) -> Tensor:
     return x.reshape(x.shape[:-1].numel(), x.shape[-1])
 
 
-def _add(y: Tensor, rows: Tensor, groups: Sequence[Adapters], may_overwrite: bool) -> Tensor:
+def add_adapters(y: Tensor, rows: Tensor, groups: Sequence[Adapters], may_overwrite: bool) -> Tensor:
+    """Return the matrix y plus the adapters' output for these rows."""
     dtype = torch.get_autocast_dtype(device_type(rows)) if is_autocast(rows) else groups[0][0][0].dtype
     rows = rows if rows.dtype is dtype else rows.to(dtype)
     # A dispatch mode may have cached y, as selective checkpointing does.
-    add = Tensor.addmm_ if may_overwrite and not autograd.in_dispatch_mode() else torch.addmm
+    may_overwrite = may_overwrite and not autograd.in_dispatch_mode()
 
     for A, B, scaling, dropout_p in groups:
         for a, b, scale in zip(A, B, scaling):
-            dropped = torch.native_dropout(rows, dropout_p, True)[0] if dropout_p else rows  # as in group.py
-            h = F.linear(dropped, a)
-            if y.dtype is dtype:
-                y = add(y, h, b.to(dtype).t(), alpha=scale)
-            else:
-                y = torch.add(y, F.linear(h, b), alpha=scale).to(y.dtype)
+            y, _, _ = _add_adapter(y, rows, a, b.to(dtype), scale, dropout_p, may_overwrite)
     return y
+
+
+def _add_adapter(
+    y: Tensor, rows: Tensor, a: Tensor, b: Tensor, scale: float, dropout_p: float, may_overwrite: bool
+) -> tuple[Tensor, Tensor, Tensor | None]:
+    """Return the sum, h, and the dropout mask."""
+    dropped, mask = torch.native_dropout(rows, dropout_p, True) if dropout_p else (rows, None)
+    h = F.linear(dropped, a)
+    if y.dtype is not h.dtype:
+        return torch.add(y, F.linear(h, b), alpha=scale).to(y.dtype), h, mask
+
+    add = Tensor.addmm_ if may_overwrite else torch.addmm
+    return add(y, h, b.t(), alpha=scale), h, mask
+
+
+class Matmuls(Engine):
+    """Computes a layer with a frozen weight and bias, and one trained adapter. Its ``rng`` becomes the dropout mask."""
+
+    def forward(self, x: Tensor, layer: Layer, need: Need = NO_NEED) -> tuple[Tensor, Tensor, Layer]:
+        (a,), (b,), (scale,), dropout_p, _, _, weight, bias, *_ = layer
+        assert weight is not None
+        dtype = weight.widened_to or x.dtype
+
+        with torch._C._DisableAutocast(), torch._C._AutoDispatchBelowADInplaceOrView():
+            a, b, rows = a.to(dtype), b.to(dtype), x.flatten(0, -2).to(dtype)
+            y, h, mask = _add_adapter(weight.forward(rows, bias), rows, a, b, scale, dropout_p, may_overwrite=True)
+            y = y.view(*x.shape[:-1], -1).to(x.dtype)
+        return y, h, Layer([a], [b], layer.scaling, dropout_p, mask, None, weight)
+
+    def backward(self, grad: Tensor, x: Tensor, h: Tensor, layer: Layer, need: Need, dx: Tensor | None) -> Gradients:
+        """The results are matrices in the dtype of h. Autograd rounds them."""
+        (a,), (b,), (scale,), _, mask, _, weight, *_ = layer
+        with torch._C._DisableAutocast(), torch._C._AutoDispatchBelowADInplaceOrView():
+            grad, rows = grad.flatten(0, -2), x.flatten(0, -2)
+            if grad.dtype is not h.dtype:
+                grad, rows = grad.to(h.dtype), rows.to(h.dtype)
+
+            # With beta=0, the first argument only gives the shape.
+            dh = torch.addmm(h, grad, b, beta=0, alpha=scale)
+            db = torch.addmm(b, grad.t(), h, beta=0, alpha=scale)
+            da = dh.t().mm(_dropped(rows, layer))
+            if weight is None:  # x needs no gradient
+                return Gradients(None, [da], [db])
+
+            if mask is None:
+                dx = dh.mm(a) if dx is None else dx.addmm_(dh, a)
+            else:
+                own = _dropped(dh.mm(a), layer)
+                dx = own if dx is None else dx.add_(own)
+            return Gradients(weight.add_backward(dx, grad), [da], [db])
+
+    def composed(
+        self, grad: Tensor | None, grad_of_h: Tensor | None, x: Tensor, h: Tensor, layer: Layer, need: Need
+    ) -> Gradients:
+        """The adapter's gradients are those of an adapter without dropout, on the input that is left after it."""
+        dtype = layer.A[0].dtype
+        adapter = Layer(layer.A, layer.B, layer.scaling)
+        rows = None if grad is None else grad.flatten(0, -2)
+        grad_of_h = None if grad_of_h is None else grad_of_h.to(dtype)
+        found = super().composed(rows, grad_of_h, _dropped(x.flatten(0, -2), layer), h.to(dtype), adapter, need)
+        if found.x is None:
+            return found
+
+        dx = _dropped(found.x, layer).view_as(x)
+        if grad is not None and layer.weight is not None:
+            dx = dx + layer.weight.backward(grad)
+        return found._replace(x=dx)
+
+
+MATMULS = Matmuls()
+
+
+def _dropped(rows: Tensor, layer: Layer) -> Tensor:
+    if layer.rng is None:
+        return rows
+    return torch.ops.aten.native_dropout_backward.default(rows, layer.rng, 1 / (1 - layer.dropout_p))

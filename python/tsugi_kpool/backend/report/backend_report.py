@@ -207,6 +207,8 @@ class BackendReport:
         if self.fast_calls or fallback:
             lines.append(f"calls: {self.fast_calls:,} by tsugi, {sum(fallback.values()):,} by PEFT")
             lines += [f"  {count:,}: {reason}" for reason, count in fallback.items()]
+            if routes := sum((calls.routes for calls in set(self._others)), Counter[str]()):
+                lines.append("routes: " + ", ".join(f"{count:,} x {route}" for route, count in routes.most_common()))
             counted = (seen for seen in self._snapshots if seen.calls and not (seen.calls.fast or seen.calls.fallback))
             if idle := [seen.layer.name.removeprefix("base_model.model.") for seen in counted]:
                 lines.append(f"never called, so not faster: {idle[0]}" + f" and {len(idle) - 1} more" * (len(idle) > 1))

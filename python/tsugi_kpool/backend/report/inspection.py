@@ -13,6 +13,7 @@ from ...ops import selftest
 from ..core.calls import CALLS, count_calls
 from ..core.plan import BY_TORCH, DEVICE_TYPES, Plan, class_name, is_idle, original_class, weight_of
 from ..core.refusal import Refusal
+from ..frozen import base_layer
 from ..frozen.dense import frozen_layers, is_experts, is_widened, kernel_of
 from ..frozen.quantized import is_quantized
 from ..lora import linear
@@ -66,7 +67,7 @@ def _has_matmuls(layer: nn.Module) -> bool:
     is_linear = isinstance(KINDS.get(class_name(original_class(layer))), linear.LinearKind)
     if is_linear and any(map(is_widened, layer.children())):
         return True
-    return is_linear and any(p.device.type in linear.LAUNCHED for p in layer.parameters())
+    return is_linear and any(p.device.type in base_layer.LAUNCHED for p in layer.parameters())
 
 
 @dataclass(frozen=True)
@@ -153,7 +154,7 @@ def _expected_op(layer: TunerLayer) -> tuple[str | None, str]:
     has_kernels = not devices or devices & {*DEVICE_TYPES, "meta"}
     if absent := kernel_fault(module) if has_kernels else f"this build has no kernels for {min(devices)}":
         by_torch = _has_matmuls(module) and isinstance(plan, linear.LinearPlan) and plan.gate is None
-        return "addmm" if by_torch else None, absent
+        return linear.BY_MATMULS if by_torch else None, absent
     if isinstance(plan, Plan):
         return plan.op, ""
     if not is_idle(plan) and _is_sharded_between_calls(module):

@@ -5,7 +5,6 @@ from typing import NamedTuple
 
 import torch
 
-from ...ops.selftest_cases import LORA
 from . import buffers, lora, messages
 from .case import DTYPES, SIZES, Case, Inputs
 
@@ -14,28 +13,26 @@ USUAL_RANK = 16
 
 class Operator(NamedTuple):
     build: Callable[[Inputs], Case]
-    #: The family whose self-test covers its kernels.
-    family: str
     dtypes: Sequence[str] = ("float32", "bfloat16")
     #: The ranks at the last size of a run. The other sizes have the usual rank.
     ranks: Sequence[int] = (USUAL_RANK,)
 
 
 OPERATORS = {
-    "lora_shrink": Operator(lora.shrink, LORA, dtypes=[*DTYPES], ranks=(8, 16, 32, 64)),
-    "lora_expand_": Operator(lora.expand, LORA, dtypes=[*DTYPES], ranks=(8, 16, 32, 64)),
-    "lora_linear": Operator(lora.linear, LORA),
-    "lora_delta": Operator(lora.delta, LORA),
-    "lora_experts": Operator(lora.experts, LORA),
-    "lora_backward": Operator(lora.backward, LORA),
-    "sideband_accumulate_": Operator(buffers.accumulate, "accumulation"),
-    "sideband_stats": Operator(buffers.statistics, "accumulation", dtypes=["float32"]),
-    "sideband_drain_": Operator(buffers.drain, "accumulation"),
-    "buffer_variance": Operator(buffers.variance, "variance"),
-    "wire_pack": Operator(messages.wire_pack, "wire", dtypes=["float32"]),
-    "wire_unpack": Operator(messages.wire_unpack, "wire", dtypes=["float32"]),
-    "sparse_pack": Operator(messages.sparse_pack, "sparse", dtypes=["float32"]),
-    "sparse_add_": Operator(messages.sparse_add, "sparse", dtypes=["float32"]),
+    "lora_shrink": Operator(lora.shrink, dtypes=[*DTYPES], ranks=(8, 16, 32, 64)),
+    "lora_expand_": Operator(lora.expand, dtypes=[*DTYPES], ranks=(8, 16, 32, 64)),
+    "lora_linear": Operator(lora.linear),
+    "lora_delta": Operator(lora.delta),
+    "lora_experts": Operator(lora.experts),
+    "lora_backward": Operator(lora.backward),
+    "sideband_accumulate_": Operator(buffers.accumulate),
+    "sideband_stats": Operator(buffers.statistics, dtypes=["float32"]),
+    "sideband_drain_": Operator(buffers.drain),
+    "buffer_variance": Operator(buffers.variance),
+    "wire_pack": Operator(messages.wire_pack, dtypes=["float32"]),
+    "wire_unpack": Operator(messages.wire_unpack, dtypes=["float32"]),
+    "sparse_pack": Operator(messages.sparse_pack, dtypes=["float32"]),
+    "sparse_add_": Operator(messages.sparse_add, dtypes=["float32"]),
 }
 
 

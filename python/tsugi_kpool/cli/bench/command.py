@@ -11,6 +11,7 @@ import torch
 
 from ... import ops
 from ..._version import version_with_commit
+from ...ops.selftest_families import FAMILY_OF
 from ..common import CommandError
 from ..machine import machine
 from . import catalog
@@ -136,7 +137,7 @@ def default_sizes(device: torch.device, failed_families: Collection[str] = ()) -
 def _is_very_slow(device: torch.device, failed_families: Collection[str]) -> bool:
     """Time the first of two operators that the device can run. Older GPUs lack the LoRA kernels."""
     for name in "lora_shrink", "sideband_stats":
-        if catalog.OPERATORS[name].family not in failed_families:
+        if FAMILY_OF[name] not in failed_families:
             case = Entry(name, "float32", "small").build(device)
             call = partial(getattr(torch.ops.tsugi, name), *case.arguments)
             with contextlib.suppress(RuntimeError):  # its own row will say why

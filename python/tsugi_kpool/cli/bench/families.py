@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import torch
 
 from ... import ops
-from ...ops import selftest, selftest_families, selftest_times
+from ...ops import selftest, selftest_families
 from ...ops.selftest_cases import LORA, NO_CODE
 from ...util.texts import first_line
 from .anonymous import anonymous
@@ -55,5 +55,5 @@ def _verify(family: Family, device: torch.device) -> None:
     elif fault:
         family.failure = anonymous(fault)
     elif device.type == "cuda":
-        for path, ours, by_torch in selftest_times.time_family(device, family.name):
+        for path, ours, by_torch in selftest_families.time_family(device, family.name):
             family.seconds[path] = ours, by_torch

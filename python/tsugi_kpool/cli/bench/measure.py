@@ -8,12 +8,13 @@ import torch
 
 from ...ops.selftest import dtype_name
 from ...ops.selftest_cases import NO_CODE
+from ...ops.selftest_families import FAMILY_OF
 from ...util.texts import first_line
 from . import limits
 from .accuracy import Expected
 from .anonymous import anonymous
 from .case import DTYPES, Case, Function
-from .catalog import OPERATORS, Entry
+from .catalog import Entry
 from .compiler import Compiler, compile_function
 from .timing import Call, seconds_per_call, time_in_turns
 
@@ -71,7 +72,7 @@ class Bench:
     def measure(self, entry: Entry) -> Row:
         """An operator that fails gives a row that says why, so that the other cases still run."""
         row = Row(entry.operator, entry.dtype, entry.size, entry.rank if entry.operator.startswith("lora_") else None)
-        if OPERATORS[entry.operator].family in self._failed_families:
+        if FAMILY_OF[entry.operator] in self._failed_families:
             row.failure = "its kernels failed the self-test"
             return row
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from ...backend.frozen.dense import SLOW_DTYPES
 from ...backend.swap import use_backend
-from ...comm.base_record import BaseRecord
+from ...base_record import BaseRecord
 from ...ops.selftest import dtype_name
 from ...pool.config import KPoolLoraConfig
 from ...pool.whole import whole_pool

@@ -16,7 +16,7 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from ...adapters.export_config import check_fields
-from ...comm.base_record import RECORD
+from ...base_record import RECORD
 from ...finetuning.config import FinetuneConfig
 from ...finetuning.console import Console
 from ...pool.tuner import KPoolLoraConfig

@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from ...comm.base_record import RECORD, BaseRecord
+from ...base_record import RECORD, BaseRecord
 from ..errors import FinetuneError
 from ..folder import base_model_folder
 from ..gguf.read.location import OLLAMA, is_gguf_name

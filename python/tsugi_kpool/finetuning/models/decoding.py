@@ -3,12 +3,11 @@
 from collections.abc import Iterator, Sequence
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from transformers import PreTrainedModel
 
-from ...backend.frozen.expert_weight import ExpertWeight
 from ...backend.frozen.gguf_blocks import TORCH_FORMATS
-from ...backend.frozen.gguf_weight import GgufWeight
+from ...backend.frozen.stored_weight import StoredWeight, block_formats
 from ...comm.base_model import note_decoded, was_decoded
 from ...ops.selftest import dtype_name
 from ...util.warn import warn_user
@@ -69,23 +68,16 @@ def describe_decoding(model: nn.Module) -> str:
 
 def _quantized(model: nn.Module) -> Iterator[Place]:
     for module in model.modules():
-        yield from ((module, name) for name, each in module._parameters.items() if _block_formats(each))
-
-
-def _block_formats(weight: Tensor | None) -> set[str]:
-    parts = weight.parts if isinstance(weight, ExpertWeight) else [weight]
-    return {part.format for part in parts if isinstance(part, GgufWeight)}
+        yield from ((module, name) for name, each in module._parameters.items() if block_formats(each))
 
 
 def _host_formats(place: Place) -> set[str]:
     """Return the formats of a weight that only the CPU can decode."""
-    return _block_formats(_weight_at(place)) - TORCH_FORMATS.keys()
+    return block_formats(_weight_at(place)) - TORCH_FORMATS.keys()
 
 
-def _weight_at(place: Place) -> GgufWeight | ExpertWeight:
-    weight = getattr(*place)
-    assert isinstance(weight, GgufWeight | ExpertWeight)
-    return weight
+def _weight_at(place: Place) -> StoredWeight:
+    return getattr(*place)
 
 
 def _growth(places: Sequence[Place]) -> int:

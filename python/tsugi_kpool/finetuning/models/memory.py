@@ -13,7 +13,7 @@ from peft import PeftModel
 from torch import Tensor
 
 from ...backend.frozen import read_ahead
-from ...backend.frozen.gguf_weight import GgufWeight
+from ...backend.frozen.stored_weight import is_stored
 from ...backend.rewrites.head.chunks import chunk_rows
 from ...comm.base_model import was_decoded
 from ..config import FinetuneConfig
@@ -104,7 +104,7 @@ class MemoryPlan:
         """Say what would fit."""
         length = min(self._most, self._longest * 3 // 4) // 64 * 64
         model = self._collator.model
-        is_quantized = self._config.load_in_4bit or GgufWeight in map(type, model.parameters()) or was_decoded(model)
+        is_quantized = self._config.load_in_4bit or any(map(is_stored, model.parameters())) or was_decoded(model)
         fixes = [f"--max-length {length}"] * bool(length) + ["--load-in-4bit"] * (not is_quantized)
         even = ", even with --gradient-checkpointing" * self.is_checkpointed
         return (
@@ -126,7 +126,7 @@ def _capacity(model: Any, longest: int, needed: int) -> _Capacity:
     trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
     fixed = reserved_bytes(trained, text.vocab_size, longest, model.device)
     head = getattr(model.get_output_embeddings(), "weight", None)
-    if isinstance(head, GgufWeight) and not head.is_cpu:  # which is decoded for the loss
+    if is_stored(head) and not head.is_cpu:  # which is decoded for the loss
         fixed += head.numel() * head.itemsize
     saved = saved_per_token(model, longest)
 

@@ -6,19 +6,18 @@ import gc
 import os
 import warnings
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 import transformers
 from peft import PeftModel, load_peft_weights
-from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedModel
+from transformers import AutoModelForCausalLM, PreTrainedModel
 
 from ... import ops
 from ...backend import use_backend
 from ...backend.core.calls import CALLS
 from ...backend.frozen import quantized
-from ...backend.frozen.quantizer import fast_quantization
 from ...backend.rewrites.backbones import find_backbones
 from ...backend.rewrites.layers.attention import without_cudnn
 from ...data.rows.report import counted
@@ -26,13 +25,10 @@ from ...ops.selftest import dtype_name
 from ...util.warn import warn_user
 from ..config import FinetuneConfig
 from ..errors import FinetuneError, loading
-from .base_weights import warn_of_other_base
+from .base_weights import warn_of_other_base, weights_of
 from .decoding import decode_if_room, describe_decoding
-from .hub_kernels import load_recurrent_kernels
 from .limits import cpu_limit, total_host_memory
-from .mxfp4_experts import load_in_mxfp4, stays_in_mxfp4
-from .nf4_experts import quantize_remaining_experts, quantizing_experts
-from .placement import devices_of, placement
+from .placement import devices_of
 from .source import ModelSource
 
 #: An output embedding this close to another, relative to the median norm, was never trained. SmolLM2's <|im_end|> has
@@ -73,8 +69,7 @@ def dtype_for(source: ModelSource, options: FinetuneConfig, device: torch.device
     dtype = choose_dtype(options.dtype, device, source.config.model_type)
     if options.dtype or dtype is not torch.float32 or device.type != "cpu" or source.shape is None:
         return dtype
-    in_4_bits = source.shape.quantizable if options.load_in_4bit else 0
-    nbytes = source.gguf.weights.nbytes(dtype) if source.gguf else 4 * (source.shape.total - in_4_bits) + in_4_bits / 2
+    nbytes = weights_of(source).nbytes(options, device, dtype)
     return dtype if nbytes <= _FLOAT32_SHARE * total_host_memory() else torch.bfloat16
 
 
@@ -98,7 +93,7 @@ def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device
     dtype, cls = dtype_for(source, options, device), model_class(source, text_only)
     if dtype is torch.float16 and not options.dtype and source.chat_settings().get("dtype") == "float32":
         dtype = torch.float32  # training may have left float16
-    return load_finite(functools.partial(_load_weights, cls, source, options, device), dtype, source)
+    return load_finite(functools.partial(weights_of(source).load, cls, options, device), dtype, source)
 
 
 def load_finite(
@@ -118,77 +113,6 @@ def load_finite(
     del model
     gc.collect()
     return load(torch.float32)
-
-
-def _load_weights(
-    cls: type[PreTrainedModel], source: ModelSource, options: FinetuneConfig, device: torch.device, dtype: torch.dtype
-) -> PreTrainedModel:
-    if source.gguf:
-        with loading(source.base):
-            return source.gguf.load(device, dtype)
-
-    with loading(source.base):
-        if stays_in_mxfp4(source, device):
-            model, found = load_in_mxfp4(source, dtype)
-        else:
-            model, found = _from_pretrained(cls, source, options, device, dtype)
-    check_weights(source.base, type(model).__name__, found)
-    if _quantizes_experts(source, options, device):
-        quantize_remaining_experts(model, source.base)
-    load_recurrent_kernels(model, device, options.trust_remote_code)
-    return model.requires_grad_(False)  # the backend has its own kernels only for frozen weights
-
-
-def _quantizes_experts(source: ModelSource, options: FinetuneConfig, device: torch.device) -> bool:
-    return options.load_in_4bit and device.type == "cpu" and source.quantizes_experts
-
-
-def _from_pretrained(
-    cls: type[PreTrainedModel], source: ModelSource, options: FinetuneConfig, device: torch.device, dtype: torch.dtype
-) -> tuple[PreTrainedModel, dict[str, object]]:
-    # Kernels from the Hub need the network, and would replace layers that the backend computes.
-    arguments: dict[str, Any] = {"dtype": dtype, "use_kernels": False}
-    if cls.__name__.startswith("Auto"):
-        arguments["trust_remote_code"] = source.trust_remote_code
-    with contextlib.ExitStack() as stack:
-        arguments |= placement(source, options, device, dtype)
-        if _quantizes_experts(source, options, device):
-            stack.enter_context(quantizing_experts())
-        if options.load_in_4bit:
-            stack.enter_context(fast_quantization())
-            arguments["quantization_config"] = BitsAndBytesConfig(
-                load_in_4bit=True,
-                bnb_4bit_quant_type="nf4",
-                bnb_4bit_use_double_quant=True,
-                bnb_4bit_compute_dtype=dtype,
-            )
-        model, found = cls.from_pretrained(
-            source.base, output_loading_info=True, ignore_mismatched_sizes=True, **arguments
-        )
-        if {"cpu", "disk"} & set(getattr(model, "hf_device_map", {}).values()) and device.type == "cuda":
-            raise MemoryError  # accelerate offloads what the GPUs cannot hold
-    return model, found
-
-
-def check_weights(checkpoint: str, class_name: str, found: dict[str, Any]) -> None:
-    """Raise if transformers had to initialize a weight, and warn about tensors that it did not load."""
-
-    def describe(kind: str, keys: Collection[str]) -> str:
-        return f"{counted(len(keys), kind + ' weight')}, such as {min(keys)}"
-
-    missing = found["missing_keys"]
-    misshapen = [key for key, *_ in found["mismatched_keys"]]
-    unused = found["unexpected_keys"]
-
-    if missing or misshapen:
-        problems = {"missing": missing, "misshapen": misshapen, "unexpected": unused}
-        listed = ", and ".join(describe(kind, keys) for kind, keys in problems.items() if keys)
-        raise FinetuneError(
-            f"the checkpoint of {checkpoint} does not fit {class_name}: it has {listed}. Save the "
-            "whole model with save_pretrained, without wrappers such as torch.compile's or PEFT's"
-        )
-    if unused:  # for example attention masks that older versions of transformers saved, or a value head
-        warn_user(f"the checkpoint has {describe('unused', unused)}, which {class_name} does not load")
 
 
 def load_adapter(base: Any, adapter: str, **arguments: Any) -> Any:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import huggingface_hub
+import torch
 from transformers import (
     MODEL_FOR_MASKED_LM_MAPPING,
     MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING,
@@ -86,6 +87,11 @@ class ModelSource:
     @functools.cached_property
     def shape(self) -> Shape | None:
         return shape_of(self.config, self.is_encoder, self.trust_remote_code)
+
+    @property
+    def stored_dtype(self) -> torch.dtype | None:
+        """Older configs do not tell."""
+        return self.config.dtype or self.config.get_text_config().dtype
 
     @property
     def quantization(self) -> dict[str, object]:

@@ -8,10 +8,10 @@ from ... import ops
 from ...backend.frozen import read_ahead
 from ..folder import stored_settings
 from ..models import passes
+from ..models.base_weights import weights_of
 from ..models.checkpoint import bytes_to_download
 from ..models.memory import free_bytes_for, max_pass_tokens, reserved_bytes
 from ..models.model import dtype_for
-from ..models.mxfp4_experts import stays_in_mxfp4
 from ..models.shape import Matrix, Shape
 from .plan import Plan
 from .steps import step_tokens
@@ -24,7 +24,7 @@ _CONTEXT = 0.4e9
 #: A GGUF model is decoded only if a pass of so many tokens still fits.
 _ROOMY_TOKENS = 2048
 #: Bytes per weight, with its scales.
-_NF4, _Q8_0, _NF4_OF_EXPERTS, _MXFP4 = 0.516, 1.0625, 0.5625, 0.53125
+_Q8_0 = 1.0625
 #: Bytes per trained parameter: itself, its gradient, Adam's moments and two earlier values.
 _TRAINED = 24
 #: On the disk: itself, and with Adam's moments in two checkpoints and in the one that is being written.
@@ -58,7 +58,7 @@ class Disk(NamedTuple):
 
 def memory_of(plan: Plan, shape: Shape, device: torch.device) -> Memory:
     config, dtype = plan.config, dtype_for(plan.source, plan.config, device)
-    weights = _weight_bytes(plan, shape, dtype, device)
+    weights = weights_of(plan.source).nbytes(config, device, dtype)
     fixed = weights + _TRAINED * _trained_parameters(plan, shape)
     plain, checkpointed, offloaded = _bytes_per_token(plan, shape, device)
 
@@ -83,7 +83,7 @@ def passes_of(plan: Plan, shape: Shape, free: float) -> Passes:
     config, dtype, sparsity = plan.config, dtype_for(plan.source, plan.config, _CPU), shape.sparsity
     plain, checkpointed, _ = _bytes_per_token(plan, shape, _CPU)
     evictable, needed = _evictable_bytes(plan, shape, dtype), max(plan.data.longest, config.micro_batch_tokens or 0)
-    beside = free - _PROCESS - _weight_bytes(plan, shape, dtype, _CPU)
+    beside = free - _PROCESS - weights_of(plan.source).nbytes(plan.config, _CPU, dtype)
 
     wanted = _beside_weights(plan, shape, _CPU, (passes.evicting_tokens(sparsity, needed, beside > 0) + 1) * plain)
     planned = max(beside, min(beside + evictable, wanted))
@@ -156,7 +156,7 @@ def _beside_weights(plan: Plan, shape: Shape, device: torch.device, of_a_pass: f
 
 def disk_of(plan: Plan, shape: Shape) -> Disk:
     config = plan.config
-    itemsize = (_stored_dtype(plan) or torch.bfloat16).itemsize
+    itemsize = (plan.source.stored_dtype or torch.bfloat16).itemsize
     adapter = _SAVED * _trained_parameters(plan, shape)
     if stored := plan.source.gguf:
         sizes = {"q8_0": _Q8_0 * shape.total, "16bit": 2.0 * shape.total}
@@ -165,39 +165,6 @@ def disk_of(plan: Plan, shape: Shape) -> Disk:
     gguf = {"none": 0.0, "q8_0": _Q8_0}.get("none" if plan.source.is_encoder else config.gguf or "", 2.0)
     merged = shape.total * (itemsize + gguf) if config.merge else 0.0
     return Disk(bytes_to_download(plan.source.base), adapter, merged)
-
-
-def _weight_bytes(plan: Plan, shape: Shape, dtype: torch.dtype, device: torch.device) -> float:
-    """Weights that need no conversion are mapped from their file, and take memory only if they are read."""
-    if plan.source.gguf:
-        return plan.source.gguf.weights.nbytes(dtype)
-    if stays_in_mxfp4(plan.source, device):
-        return _MXFP4 * shape.experts + dtype.itemsize * (shape.total - shape.unread - shape.experts)
-
-    size = _stored_weight_size(plan) or (_NF4 if plan.config.load_in_4bit else dtype.itemsize)
-    is_mapped = device.type == "cpu" and _stored_dtype(plan) in (dtype, None)
-    counted = shape.total - shape.unread if is_mapped else shape.total
-    quantized = min(shape.quantizable, counted)
-    if plan.source.quantization.get("quant_method", "bitsandbytes") != "bitsandbytes":  # which may include the experts
-        quantized = shape.total - shape.unread - shape.head
-    has_nf4_experts = plan.config.load_in_4bit and device.type == "cpu" and plan.source.quantizes_experts
-    experts = shape.experts if has_nf4_experts else 0
-    return size * quantized + _NF4_OF_EXPERTS * experts + dtype.itemsize * (counted - quantized - experts)
-
-
-def _stored_dtype(plan: Plan) -> torch.dtype | None:
-    """Older configs do not tell."""
-    config = plan.source.config
-    return config.dtype or config.get_text_config().dtype
-
-
-def _stored_weight_size(plan: Plan) -> float | None:
-    """Return the bytes per weight of a quantized checkpoint."""
-    settings = plan.source.quantization
-    if not settings:
-        return None
-    has_bytes = settings.get("load_in_8bit") or settings.get("bits") == 8 or settings.get("quant_method") == "fp8"
-    return 1.0 if has_bytes else _NF4
 
 
 def _trained_parameters(plan: Plan, shape: Shape) -> int:

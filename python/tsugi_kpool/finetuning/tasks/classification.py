@@ -29,9 +29,10 @@ from ..dataset import Examples
 from ..errors import FinetuneError, loading
 from ..folder import LABELS
 from ..goal import Content, answers_of, as_labels
+from ..models.base_weights import check_weights
 from ..models.fastest_rank import on_fastest_rank
 from ..models.files import find_file
-from ..models.model import check_weights, load_finite
+from ..models.model import load_finite
 from ..models.source import ModelSource
 from ..models.targets import encoder_targets
 from ..scoring.metrics import Kind, Metrics

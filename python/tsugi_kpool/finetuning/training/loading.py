@@ -8,7 +8,7 @@ from peft import PeftModel
 from transformers import TrainingArguments
 
 from ...backend.frozen import read_ahead
-from ...comm.base_record import BaseRecord
+from ...base_record import BaseRecord
 from ...comm.consistency import describe_values
 from ...comm.job import from_all_ranks
 from ...ops.selftest import dtype_name

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 from transformers import TrainerCallback
 
-from ..models.files import local_folder, weight_files
+from ..models.base_weights import weights_of
 from ..models.source import ModelSource
 from ..open_file import FileChanged, OpenFile
 
@@ -107,12 +107,7 @@ class MappedFiles(TrainerCallback):
 
 def _mapped_files(source: ModelSource) -> list[OpenFile]:
     """Weights that were converted or moved to a GPU no longer depend on their file."""
-    if source.gguf:
-        files = source.gguf.file.parts
-    else:
-        folder = local_folder(source.base)
-        files = [OpenFile(path) for path in weight_files(str(folder))] if folder else []
-
+    files = [*weights_of(source).files()]
     if not _HAS_LEASES:  # only Linux lists the mappings under paths that can be compared
         return files
     mapped = {each.path for each in psutil.Process().memory_maps()}

@@ -7,7 +7,7 @@ from peft import PeftModel
 from peft.utils import CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME
 from transformers import TrainerState
 
-from ...comm.base_record import RECORD
+from ...base_record import RECORD
 from ...hf_trainer.shared_run import run_step_of
 from ..console import Console
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, FROM_DIALOGUE, LABELS, checkpoints_in

@@ -194,10 +194,10 @@ def record_routing(model, monkeypatch):
     routings = []
     operator = torch.ops.tsugi._experts.default
 
-    def intercept(op, *args):
+    def intercept(op, *args, **options):
         if op is operator and len(args[0]) == IDS.numel():
             routings.append((args[1], args[2], args[11]))
-        return op(*args)
+        return op(*args, **options)
 
     monkeypatch.setattr("tsugi_kpool.ops.autograd.interceptors", [intercept])
     return routings

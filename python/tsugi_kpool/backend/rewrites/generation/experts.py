@@ -5,13 +5,12 @@ from typing import cast
 from peft.tuners.lora import ParamWrapper
 from torch import Tensor, nn
 
+from ....ops.frozen import Blocks
 from ...core.calls import CALLS, Calls
 from ...core.plan import Adapters, is_hooked, is_idle, is_plain, read_adapters
 from ...core.refusal import Refusal
 from ...frozen.expert_weight import ExpertWeight
-from ...frozen.gguf_blocks import FORMATS
-from ...frozen.gguf_weight import GgufWeight
-from ...frozen.quantized import QuantizedPlan
+from ...frozen.quantized import read_gguf
 from ...lora.experts import refuse_implementation
 from .modules import HOOKED, NO_ADAPTERS, NOT_PLAIN, UNKNOWN_WEIGHT, UNMERGES, Unfit, check_module
 from .program import Layout, Linear, Stacked
@@ -67,7 +66,7 @@ def inner_width(experts: nn.Module, down: str) -> int:
     return cast(int, own["_parameters"][down].shape[1 if own["is_transposed"] else 2])
 
 
-def _parts(weight: object, is_transposed: bool) -> tuple[Layout, list[Tensor | QuantizedPlan]]:
+def _parts(weight: object, is_transposed: bool) -> tuple[Layout, list[Tensor | Blocks]]:
     if isinstance(weight, ExpertWeight) and weight.expert_layout.is_transposed == is_transposed:
         of_two = Layout.INTERLEAVED if weight.expert_layout.is_interleaved else Layout.HALVES
         return Layout.ROWS if len(weight.parts) == 1 else of_two, [*map(_matrix, weight.parts)]
@@ -79,11 +78,12 @@ def _parts(weight: object, is_transposed: bool) -> tuple[Layout, list[Tensor | Q
     return Layout.COLUMNS if is_transposed else Layout.ROWS, [weight.flatten(0, 1)]
 
 
-def _matrix(part: Tensor) -> Tensor | QuantizedPlan:
-    if not isinstance(part, GgufWeight):
+def _matrix(part: Tensor) -> Tensor | Blocks:
+    blocks = read_gguf(part)
+    if blocks is None:
         return part
-    if part.format not in FORMATS:
-        raise Unfit(f"there is no kernel for {part.format}")
-    if not part.blocks.is_contiguous():
+    if isinstance(blocks, Refusal):
+        raise Unfit(blocks.reason)
+    if not blocks.tensors[0].is_contiguous():
         raise Unfit("the experts' weights are not contiguous")
-    return QuantizedPlan([part.blocks], part.sizes, part.format)
+    return blocks

@@ -6,12 +6,12 @@ from typing import cast
 from peft.utils.other import ModulesToSaveWrapper
 from torch import nn
 
+from ....ops.frozen import Blocks
 from ...core.calls import CALLS, Calls
 from ...core.plan import Adapters, is_dense, is_hooked, is_idle, weight_of
 from ...core.refusal import Refusal
-from ...frozen.quantized import QuantizedPlan, is_quantized, read_layout
-from ...lora.linear import LinearPlan
-from ...lora.projections import plan_of
+from ...frozen.quantized import is_quantized, read_layout
+from ...lora.linear import LinearPlan, plan_of
 from ..probing.provenance import only_captures
 from ..probing.twin import LowRankLinear
 from .program import Linear
@@ -83,10 +83,10 @@ def read_linear(linear: nn.Module, counters: list[Calls]) -> Linear:
     return Linear(weight_of(base), base._parameters["bias"], adapters)
 
 
-def _read_quantized(layer: nn.Module) -> QuantizedPlan:
-    plan = read_layout(layer)
-    if isinstance(plan, Refusal):
-        raise Unfit(plan.reason)
-    if any(part.data_ptr() % part.itemsize or not part.is_contiguous() for part in plan.weight):
+def _read_quantized(layer: nn.Module) -> Blocks:
+    blocks = read_layout(layer)
+    if isinstance(blocks, Refusal):
+        raise Unfit(blocks.reason)
+    if any(part.data_ptr() % part.itemsize or not part.is_contiguous() for part in blocks.tensors):
         raise Unfit("a quantized weight is not contiguous and aligned")
-    return plan
+    return blocks

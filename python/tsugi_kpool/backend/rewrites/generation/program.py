@@ -7,8 +7,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from ....ops.frozen import Blocks
 from ...core.plan import Adapters
-from ...frozen.quantized import QuantizedPlan
 
 #: The index of a [rows, width] result.
 Value = int
@@ -35,7 +35,7 @@ class Input(enum.IntEnum):
 
 
 class Linear(NamedTuple):
-    weight: Tensor | QuantizedPlan
+    weight: Tensor | Blocks
     bias: Tensor | None
     adapters: Adapters
 
@@ -57,7 +57,7 @@ class Stacked(NamedTuple):
     """One linear layer of every expert. The adapters have the factors of PEFT's ``ParamWrapper``."""
 
     layout: Layout
-    parts: Sequence[Tensor | QuantizedPlan]
+    parts: Sequence[Tensor | Blocks]
     bias: Tensor | None
     adapters: Adapters
 
@@ -97,11 +97,11 @@ class Program:
         self.weights.append(weight)
         return 1
 
-    def _frozen(self, weight: Tensor | QuantizedPlan) -> None:
-        if isinstance(weight, QuantizedPlan):
+    def _frozen(self, weight: Tensor | Blocks) -> None:
+        if isinstance(weight, Blocks):
             rows, _, block_size = weight.sizes
-            self.code += len(weight.weight), rows, block_size
-            self.weights += weight.weight
+            self.code += len(weight.tensors), rows, block_size
+            self.weights += weight.tensors
         else:
             self.weights.append(weight)
 

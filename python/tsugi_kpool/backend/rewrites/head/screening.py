@@ -25,7 +25,7 @@ _COARSE = Refusal("some rows need all exact logits")
 
 
 class Head(NamedTuple):
-    matrix: sparse_head.Matrix
+    matmul: sparse_head.Matmul
     bias: Tensor | None
     #: What the hidden states are multiplied by, for a model that scales them or its logits.
     factor: float = 1.0
@@ -56,10 +56,10 @@ def verify(logits_of: Callable[[Tensor], Tensor], hidden: Tensor) -> Head | Refu
 
     if len(heads) != 1:  # the layer is trained, or its precision may not be lowered
         return NOT_NEEDED
-    if others or heads[0].matrix.shape != (logits.shape[1], hidden.shape[1]):
+    if others or heads[0].matmul.shape != (logits.shape[1], hidden.shape[1]):
         return CHANGED
-    matrix, bias, _ = heads[0]
-    return Head(matrix, None if bias is None else bias * factors[0], math.prod(factors))
+    matmul, bias, _ = heads[0]
+    return Head(matmul, None if bias is None else bias * factors[0], math.prod(factors))
 
 
 def _factor_of(node: torch.autograd.graph.Node) -> float | None:
@@ -78,9 +78,9 @@ def _factor_of(node: torch.autograd.graph.Node) -> float | None:
 
 def screened(head: Head, count: Callable[[Refusal | None], None], hidden: Tensor, targets: Tensor) -> Chunk:
     """Return each row's loss, its entropy, and 1 if its target is the likeliest class."""
-    rows = (hidden.detach() * head.factor).to(head.matrix.dtype)
-    weight, codes = head.matrix.operands
-    gradient, statistics = below_autograd(overload("_head_loss"), rows, weight, head.bias, targets, SCALE, *codes)
+    rows = (hidden.detach() * head.factor).to(head.matmul.dtype)
+    weight, decoding = head.matmul.weight.operands()
+    gradient, statistics = below_autograd(overload("_head_loss"), rows, weight, head.bias, targets, SCALE, **decoding)
     left = statistics[:, 0].isnan().nonzero()[:, 0]
     count(_COARSE if len(left) else None)
 
@@ -90,6 +90,6 @@ def screened(head: Head, count: Callable[[Refusal | None], None], hidden: Tensor
 
 
 def _exactly(head: Head, rows: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    logits = sparse_head.linear(rows.requires_grad_(), head.matrix, head.bias)
+    logits = sparse_head.linear(rows.requires_grad_(), head.matmul, head.bias)
     of_logits, statistics = loss.softmax_gradient(logits, targets, SCALE)
     return torch.autograd.grad(logits, rows, of_logits)[0].float(), statistics[:, [0, 1, 4]]

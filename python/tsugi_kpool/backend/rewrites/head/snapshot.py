@@ -13,7 +13,7 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ...core.plan import original_class
-from ...frozen.gguf_weight import GgufWeight
+from ...frozen.stored_weight import is_stored
 from ..base.arguments import Inputs
 from ..probing.copies import shallow_copy
 
@@ -65,8 +65,8 @@ class HeadSnapshot:
         stored: dict[nn.Module, nn.Parameter | None] = {}
         for module in self._copies:
             weight = module._parameters.get("weight")
-            if isinstance(weight, GgufWeight) and not (weight.is_cpu or weight.requires_grad):
-                stored[module] = weight
+            if is_stored(weight) and not (weight.is_cpu or weight.requires_grad):
+                stored[module] = module._parameters["weight"]
                 module._parameters["weight"] = nn.Parameter(weight.dequantize(dtype if is_cast else None), False)
 
         try:

@@ -17,7 +17,7 @@ from ...core.calls import CALLS
 from ...core.plan import compute_dtype, has_cpu_kernels, is_plain
 from ...core.refusal import Refusal
 from ...frozen import dense as frozen
-from ...frozen.gguf_weight import GgufWeight
+from ...frozen.stored_weight import is_stored
 from ..base import callers
 from ..base.arguments import Inputs, bind, parameters_of, signature_of
 from ..base.rewrite import NOT_NEEDED, Rewrite, warn_of_version
@@ -131,7 +131,7 @@ def decline(named: Inputs) -> Refusal | None:
         return Refusal(f"the call asks for {min(unknown)}")
 
     weight, bias = named["weight"], named["bias"]
-    is_known = is_plain(weight) or type(weight) is GgufWeight
+    is_known = is_plain(weight) or is_stored(weight)
     if not is_known or weight.requires_grad or (bias is not None and bias.requires_grad):
         return Refusal("the output layer is trained or quantized")
     return None if len(named["targets"]) else NOT_NEEDED

@@ -21,8 +21,8 @@ from ...frozen import dense
 from ...frozen.expert_weight import ExpertWeight
 from ...frozen.experts import ACTIVATIONS, Experts, Gate, Routing
 from ...frozen.gguf_blocks import FORMATS
-from ...frozen.gguf_weight import GgufWeight
 from ...frozen.quantized import int8_passes
+from ...frozen.stored_weight import block_formats, is_stored
 from ...lora.experts import FactoredWeight, refuse_implementation
 from ..base.arguments import bind, parameters_of
 from ..base.grants import verdict_of
@@ -165,12 +165,12 @@ def read(form: Form, module: nn.Module) -> Experts | Refusal:
         gate = gate._replace(is_interleaved=False)
         biases[:1] = map(_gate_first, biases[:1])
         factors[1:2] = map(_gate_first, factors[1:2])
-    mapped = [each for each in bases if isinstance(each, ExpertWeight)]
+    mapped = [*filter(is_stored, bases)]
     return Experts(len(bases[0]), matrices, gate, biases, factors, torch.is_autocast_enabled("cpu"), mapped)
 
 
 def _refuse_tensor(form: Form, tensor: object) -> Refusal | None:
-    if not (is_plain(tensor) or isinstance(tensor, ExpertWeight)):
+    if not (is_plain(tensor) or is_stored(tensor)):
         return Refusal("a weight is not a plain nn.Parameter (parametrized, sharded or quantized by another library)")
     if tensor.requires_grad:
         return Refusal("a weight is trained")
@@ -183,14 +183,14 @@ def _refuse_tensor(form: Form, tensor: object) -> Refusal | None:
     is_in_order = len(tensor.parts) == 1 or layout.is_interleaved == form.gate.is_interleaved
     if not is_in_order or layout.is_transposed != form.is_transposed:
         return Refusal("a weight has another layout than its module")
-    unknown = {part.format for part in tensor.parts if isinstance(part, GgufWeight)} - FORMATS.keys()
+    unknown = block_formats(tensor) - FORMATS.keys()
     return Refusal(f"there is no kernel for {min(unknown)}") if unknown else None
 
 
 def _matrices_of(form: Form, weight: Tensor) -> list[Tensor]:
     if not isinstance(weight, ExpertWeight):
         return [weight.mT if form.is_transposed else weight]
-    return [part if isinstance(part, GgufWeight) else part.unflatten(0, (len(weight), -1)) for part in weight.parts]
+    return [part if is_stored(part) else part.unflatten(0, (len(weight), -1)) for part in weight.parts]
 
 
 def _factors_of(form: Form, weight: Tensor | FactoredWeight) -> tuple[Tensor, Tensor]:

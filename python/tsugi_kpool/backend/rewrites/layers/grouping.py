@@ -1,4 +1,4 @@
-"""Groups the query, key and value projections of an attention layer (``backend/lora/projections.py``).
+"""Groups the query, key and value projections of an attention layer (``backend/lora/linear.py``).
 
 Which of them share an input depends on the layer, and on its call: think of cross attention. A probe runs the layer's
 twin without data, and finds the projections that it calls in a row with one tensor.
@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from ...core.refusal import Refusal
-from ...lora.projections import SharedInput
+from ...lora.linear import SharedInput
 from ..base.grants import verdict_of
 from ..base.rewrite import NOT_NEEDED, Forward, Rewrite
 from ..probing.evidence import Candidate

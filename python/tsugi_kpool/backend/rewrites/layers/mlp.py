@@ -19,7 +19,7 @@ from ...core.plan import has_hooks, has_kernels, is_hooked
 from ...core.recompute import Kernels, dropping_results, is_checkpointing, pays_off, recomputed
 from ...core.refusal import Refusal
 from ...frozen import balancing
-from ...lora.projections import SharedInput
+from ...lora.linear import SharedInput
 from ..base.grants import refuse_size
 from ..base.rewrite import no_kernel
 from ..probing.copies import shallow_copy

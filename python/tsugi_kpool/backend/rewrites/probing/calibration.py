@@ -16,8 +16,8 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel
 
+from ....ops.frozen import Precision
 from ....ops.int8 import Balanced, Passes
-from ....ops.quantized import quantized_linear
 from ...core.calls import CALLS
 from ...core.plan import is_linear, weight_of
 from ...core.refusal import Refusal
@@ -193,11 +193,11 @@ class _Linear(_Layer):
             weight = weight_of(self.layer)
             return dense.product(x.to(weight.dtype), weight.mT if is_backward else weight, None, int8).float()
 
-        plan = read_layout(self.layer)
-        if isinstance(plan, Refusal):
-            raise Mismatch(plan)
+        blocks = read_layout(self.layer)
+        if isinstance(blocks, Refusal):
+            raise Mismatch(blocks)
         x = x.to(_dtype_for_blocks())
-        return quantized_linear(x, plan.weight, None, plan.sizes, (True, int8), is_backward).float()
+        return blocks.multiply(x, None, is_backward, Precision(int8, allows_int16=True)).float()
 
     def _balance(self, x: Tensor, y: Tensor) -> Tensor | None:
         """Return the scales for which the error is least, or None if even that is too large."""

@@ -9,8 +9,8 @@ from torch import Tensor
 
 from ....backend.frozen.gguf_blocks import decode
 from ....backend.frozen.gguf_weight import GgufWeight
+from ....base_record import FLOAT, LENGTH, Sample
 from ....comm.base_model import sampled_row
-from ....comm.base_record import FLOAT, LENGTH, Sample
 from ..errors import UnsupportedError
 from ..families.decoder import Decoder
 from ..families.experts import is_of_experts

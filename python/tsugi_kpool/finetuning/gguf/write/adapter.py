@@ -10,7 +10,7 @@ from peft import LoraConfig, load_peft_weights
 from peft.utils.other import get_pattern_key
 from torch import Tensor
 
-from ....comm.base_record import PLAIN_STARTS
+from ....base_record import PLAIN_STARTS
 from ..errors import UnsupportedError
 from ..families.decoder import Decoder
 from ..families.experts import is_of_experts

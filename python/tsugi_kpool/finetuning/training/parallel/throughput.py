@@ -5,8 +5,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
-#: Ranks within this factor of the fastest count as equal, so that noise does not change the rounding of a run.
-_SIMILAR = 1.15
+from ....sync.batch_sizer import SIMILAR
+from ....sync.division import assign
+
 #: The steps whose median is a rank's speed.
 _WINDOW = 5
 #: A rank without rows seems twice as fast after this many steps. Trying it again then costs about 2% of the time.
@@ -35,15 +36,8 @@ class Speed(NamedTuple):
 
 
 def divide(sizes: Sequence[float], speeds: Sequence[Speed]) -> list[list[int]]:
-    """Return the indexes of each rank's rows. The next longest row goes to the rank that would end soonest with it."""
-    parts: list[list[int]] = [[] for _ in speeds]
-    loads = [0.0] * len(speeds)
-    for index in sorted(range(len(sizes)), key=lambda index: -sizes[index]):
-        ends = [speed.seconds(load + sizes[index]) for speed, load in zip(speeds, loads)]
-        rank = ends.index(min(ends))
-        parts[rank].append(index)
-        loads[rank] += sizes[index]
-    return parts
+    """Return the indexes of each rank's rows."""
+    return assign(sizes, [speed.seconds for speed in speeds])
 
 
 class Throughput:
@@ -72,4 +66,4 @@ class Throughput:
 
         times = [speed.seconds(rows / len(speeds)) for speed in speeds]
         fastest = speeds[times.index(min(times))]
-        return [fastest if seconds <= _SIMILAR * min(times) else speed for speed, seconds in zip(speeds, times)]
+        return [fastest if seconds <= SIMILAR * min(times) else speed for speed, seconds in zip(speeds, times)]

@@ -23,7 +23,7 @@ import torch
 from safetensors import safe_open
 from torch import Tensor, nn
 
-from .base_model import BLOCK, BaseModel, frozen_matrices, sampled_row, samples_differ
+from .comm.base_model import BLOCK, BaseModel, frozen_matrices, sampled_row, samples_differ
 
 #: The file beside ``adapter_config.json``. PEFT ignores it, but would warn about a new key of its config.
 RECORD = "base_weights.json"
