@@ -26,8 +26,6 @@ from .util.wrappers import check_not_fsdp1, unwrap, unwrap_optimizer
 if TYPE_CHECKING:
     from .runlog.joining import Intent
 
-__all__ = ["attach", "keep_ddp_local"]
-
 
 class Coordinator(NamedTuple):
     """The address of an elastic run, and the argument or variable that gave it."""

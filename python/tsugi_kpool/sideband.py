@@ -31,8 +31,6 @@ from .comm.rendezvous import Rendezvous, RendezvousError, own_address, restarts
 if TYPE_CHECKING or ops.available():
     from ._native import SidebandAgent, read_sideband_key, sideband_constants
 
-__all__ = ["PHI_SUSPECT", "STATES", "Sideband"]
-
 
 #: State names, indexed by ``snapshot()["state"]``.
 STATES = ("unknown", "alive", "suspect", "dead")

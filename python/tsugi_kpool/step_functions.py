@@ -10,15 +10,6 @@ from .attachment import attach
 from .handle.base import AggregationDecision, Pool
 from .handle.registry import find_pool
 
-__all__ = [
-    "apply_kpool_step",
-    "get_runtime",
-    "plesio_init",
-    "plesio_shutdown",
-    "post_backward_step",
-    "pre_forward_step",
-]
-
 
 def plesio_init(model: nn.Module, config: LoraConfig, sender_id: str | None = None) -> None:
     """Attach a pool without an optimizer. ``sender_id`` identifies this process in diagnostics.

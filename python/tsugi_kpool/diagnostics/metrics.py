@@ -27,8 +27,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-__all__ = ["Diagnostics"]
-
 _SUMS = {"bytes": 0, "bytes_saved": 0, "waited_ms": 0.0, "fired_steps": 0, "nonfinite": 0}
 
 

@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from ..runlog.joining import Intent
     from .shared_run import SharedRun
 
-__all__ = ["KPoolCallback", "SyncCallback"]
-
 
 #: The factor by which a worker's own steps may exceed those of its run.
 SPARE_EPOCHS = 1000

@@ -36,8 +36,6 @@ from .members import Members, find_members, find_tuner
 from .targets import adapted_parameter
 from .whole import config_of
 
-__all__ = ["Exported", "export"]
-
 MODES = ("concat", "svd", "per_adapter")
 
 

@@ -17,8 +17,6 @@ from ..sync.fragments import adapter_parameters
 from ..util.warn import warn_user
 from .config import KPoolLoraConfig
 
-__all__ = ["Members", "PoolTuner", "collect_parameters", "find_members", "find_tuner", "member_names"]
-
 
 def member_names(pool: str, n: int) -> tuple[str, ...]:
     """Return a pool's adapter names: ``adapter_0``, ... for ``default``, otherwise ``{pool}_adapter_0``, ..."""

@@ -14,8 +14,6 @@ from ..util.wrappers import unwrap
 from .config import KPoolLoraConfig
 from .members import Members, find_members, find_tuner
 
-__all__ = ["end_evaluation", "evaluate_active", "evaluate_whole", "whole_pool", "without_evaluation"]
-
 
 @contextlib.contextmanager
 def whole_pool(model: nn.Module, config: KPoolLoraConfig | None = None) -> Iterator[nn.Module]:

@@ -1,8 +1,11 @@
 """Estimate how long a run takes on this CPU, from a second of timing one layer of the model's width."""
 
+import contextlib
 import math
+import os
 import time
 import warnings
+from pathlib import Path
 
 import torch
 from peft import LoraConfig, get_peft_model
@@ -13,7 +16,6 @@ from ...backend.frozen import quantized
 from ..models.model import dtype_for
 from ..models.passes import CHECKPOINTING_COST
 from ..models.shape import Shape
-from .disk_rate import disk_rate
 from .footprint import Passes
 from .plan import Plan
 from .steps import step_tokens
@@ -26,6 +28,10 @@ _MAX_WIDTH, _MAX_TOKENS = 2048, 256
 _SHORT, _SLOW_RATE = 5e11, 1e10
 #: The outputs of linear layers for which the rest of a step takes a second. Faster matmuls do not shorten it.
 _OUTPUT_RATE = 2.3e8
+#: How much of a file is read, and for how long, to time its disk.
+_CHUNK, _MAX_CHUNKS, _MAX_S = 2**23, 32, 1.0
+#: Bytes per second. Only Linux can drop a file from its cache, so a higher rate may be that of the memory.
+_MAX_RATE = 2e9
 #: Python's time for a layer in a step, and the tokens that take as long as loading and probing a model.
 _LAYER_S, _START_TOKENS = 0.005, 2000
 #: The tokens that take as long as packing an expert, and the passes that pack them as often as the probes and checks.
@@ -74,3 +80,19 @@ def _time_layer(plan: Plan, tokens: int) -> float:
         output.backward(output.detach())
         times.append(time.perf_counter() - start)
     return 2 * width**2 * tokens / min(times)  # the first second of the threads is slower than a run
+
+
+def disk_rate(path: Path) -> float:
+    """Return the bytes per second at which the middle of a file is read."""
+    buffer, count = bytearray(_CHUNK), 0
+    with path.open("rb", buffering=0) as file:
+        middle = file.seek(path.stat().st_size // 2)
+        with contextlib.suppress(AttributeError, OSError):
+            os.posix_fadvise(file.fileno(), middle, _CHUNK * _MAX_CHUNKS, os.POSIX_FADV_DONTNEED)
+
+        start = time.perf_counter()
+        for _ in range(_MAX_CHUNKS):
+            count += file.readinto(buffer)
+            if (seconds := time.perf_counter() - start) > _MAX_S:
+                break
+    return min(count / seconds, _MAX_RATE)

@@ -1,12 +1,13 @@
 """The tensors of a GGUF file as the weights of transformers' model. Nearly all matrices stay in the mapped file."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import gguf
 import torch
 from torch import Tensor
 
+from ....backend.frozen.expert_weight import ExpertLayout, ExpertWeight
 from ....backend.frozen.gguf_blocks import decode
 from ....backend.frozen.gguf_weight import GgufWeight
 from ....base_record import FLOAT, LENGTH, Sample
@@ -16,7 +17,6 @@ from ..families.decoder import Decoder
 from ..families.experts import is_of_experts
 from ..families.names import OUTPUT, module_of, name_of
 from .corrections import OTHER_MODELS, stored_name
-from .experts import expert_biases, expert_bytes, expert_matrices
 from .file import GgufFile, Mapped, StoredTensor
 from .fused import separated
 from .values import FLOATS, values_of
@@ -67,7 +67,7 @@ class Weights:
         total = 0
         for weight, names in self._names.items():
             if is_of_experts(weight):
-                total += sum(expert_bytes(self._tensors[name], dtype) for name in names)
+                total += sum(_expert_bytes(self._tensors[name], dtype) for name in names)
             elif self._stays_quantized(weight):
                 total += sum(self._tensors[name].nbytes for name in names)
             else:
@@ -108,8 +108,8 @@ class Weights:
     def _experts(self, weight: str, mapped: Mapped, dtype: torch.dtype) -> Tensor:
         parts = [self._tensors[name] for name in self._names[weight]]
         if self._decoder.weights[weight].ndim == 2:
-            return expert_biases(parts, self._decoder, dtype)
-        return expert_matrices(parts, self._decoder, mapped, dtype)
+            return _expert_biases(parts, self._decoder, dtype)
+        return _expert_matrices(parts, self._decoder, mapped, dtype)
 
     def _blocks(self, name: str, mapped: Mapped) -> Tensor:
         """What is copied is read from the file, so that its mapped pages take no memory."""
@@ -157,3 +157,29 @@ def _check_format(format: str) -> None:
         decode(torch.zeros(1, nbytes, dtype=torch.uint8), format)
     except NotImplementedError:
         raise UnsupportedError(f"it has tensors of the type {format}, which the gguf package cannot decode") from None
+
+
+def _expert_matrices(parts: Sequence[StoredTensor], decoder: Decoder, mapped: Mapped, dtype: torch.dtype) -> Tensor:
+    """Return the tensors of a layer's experts as one parameter of transformers."""
+    is_interleaved = decoder.interleaves_experts and len(parts) > 1
+    layout = ExpertLayout(parts[0].shape[0], is_interleaved, decoder.transposes_experts)
+    return ExpertWeight([_expert_part(part, mapped, dtype) for part in parts], layout)
+
+
+def _expert_biases(parts: Sequence[StoredTensor], decoder: Decoder, dtype: torch.dtype) -> Tensor:
+    biases = [values_of(part, part.read()).to(dtype) for part in parts]
+    return torch.stack(biases, 2 if decoder.interleaves_experts else 1).flatten(1)
+
+
+def _expert_bytes(part: StoredTensor, dtype: torch.dtype) -> int:
+    """Return the memory of a loaded tensor."""
+    return part.shape.numel() * dtype.itemsize if part.format in FLOATS else part.nbytes
+
+
+def _expert_part(part: StoredTensor, mapped: Mapped, dtype: torch.dtype) -> Tensor:
+    """Floats of another dtype are read from the file, so that their mapped pages take no memory."""
+    if part.format not in FLOATS:
+        return GgufWeight(part.within(mapped), part.format, part.shape[-1], dtype)
+    if FLOATS[part.format] is dtype:
+        return part.within(mapped).view(dtype)
+    return values_of(part, part.read()).to(dtype)
