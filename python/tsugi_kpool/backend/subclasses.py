@@ -39,7 +39,8 @@ def _accelerated_methods(peft_class: Any, kind: Kind) -> tuple[Callable[..., Ten
         calls = self.__dict__.get(CALLS)
         if calls is None:
             return peft_class.forward(self, x, *args, **kwargs)
-        if not (args or kwargs or _is_compiling()) and (shared := linear.current.shared) is not None:
+        is_compiling = _is_compiling()
+        if not (args or kwargs or is_compiling) and (shared := linear.current.shared) is not None:
             if (output := shared.output_of(self, x)) is not None:
                 calls.fast += 1
                 return output
@@ -48,10 +49,10 @@ def _accelerated_methods(peft_class: Any, kind: Kind) -> tuple[Callable[..., Ten
         reason = plan if isinstance(plan, Refusal) else plan.refuse(self, x)
         if reason is None:
             # Count first: activation checkpointing raises out of the call once it has recomputed enough.
-            if not _is_compiling():
+            if not is_compiling:
                 calls.fast += 1
             return plan.compute(self, x)
-        if calls.strict or not _is_compiling():
+        if calls.strict or not is_compiling:
             calls.record_fallback(self, reason)
         replaced = self.__dict__.get(XLORA)
         return peft_class.forward(self, x, *args, **kwargs) if replaced is None else replaced(x, *args, **kwargs)

@@ -6,11 +6,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from . import fakes
+from . import autograd, fakes
 from .autograd import (
     are_lists,
     below_autograd,
-    in_dispatch_mode,
     native,
     overload,
     refuse_grad,
@@ -109,7 +108,7 @@ def lora_experts_onto(
     rows: Tensor | None = None,
 ) -> Tensor:
     """Compute ``lora_experts`` in place on a fresh, unshared matmul output y. With ``rows``, x is tokens[rows]."""
-    if transformed() or in_dispatch_mode():
+    if transformed() or autograd.in_dispatch_mode():
         return lora_experts(y, x, ends, A, B, scaling)
     layer = Layer(A, B, scaling, base=y, ends=ends)
     if not wants_grad(y, x, A, B):
@@ -121,7 +120,7 @@ def lora_experts_onto(
 def can_accumulate(x: Tensor, weight: Tensor) -> bool:
     """Return whether :func:`grouped_linear` takes this input and this weight."""
     is_usual = x.is_cuda and x.ndim == 2 and x.dtype is weight.dtype and not weight.requires_grad
-    return is_usual and wants_grad(x) and not (transformed() or in_dispatch_mode())
+    return is_usual and wants_grad(x) and not (transformed() or autograd.in_dispatch_mode())
 
 
 def grouped_linear(

@@ -84,11 +84,12 @@ class Engine:
 
     def forward(self, x: Tensor, layer: Layer, need: Need = NO_NEED) -> tuple[Tensor, Tensor, Layer]:
         """Return y, h, and the layer as :meth:`backward` gets it."""
-        weight, decoding = _NO_WEIGHT if layer.weight is None else layer.weight.operands()
+        weight, options = _NO_WEIGHT if layer.weight is None else layer.weight.operands()
         operands = layer.base, x, weight, layer.bias, layer.A, layer.B, layer.scaling, layer.dropout_p, layer.rng
-        options = {**decoding, **forward_options(layer.int8)}
+        if layer.int8 != "off":
+            options = {**options, **forward_options(layer.int8)}
         if layer.row_weights is not None:
-            options |= {"row_weights": layer.row_weights, "every_row": need.row_weights}
+            options = {**options, "row_weights": layer.row_weights, "every_row": need.row_weights}
 
         try:
             y, h = native(overload("_lora_apply"), *operands, **options)
@@ -98,18 +99,17 @@ class Engine:
 
     def backward(self, grad: Tensor, x: Tensor, h: Tensor, layer: Layer, need: Need, dx: Tensor | None) -> Gradients:
         """If ``dx`` is given, add the gradient of x to it in place."""
-        weight, decoding = _NO_WEIGHT if layer.weight is None else layer.weight.operands()
+        weight, options = _NO_WEIGHT if layer.weight is None else layer.weight.operands()
         operands = grad, x, h, weight, layer.A, layer.B, layer.scaling, layer.dropout_p, layer.rng
-        options = {"need_A": need.A, "need_B": need.B, **decoding}
-        if in_backward(layer.int8):
-            options["allow_int8"] = True
+        if layer.int8 != "off" and in_backward(layer.int8):
+            options = {**options, "allow_int8": True}
         if layer.row_weights is not None:
-            options |= {"row_weights": layer.row_weights, "need_weights": need.row_weights}
+            options = {**options, "row_weights": layer.row_weights, "need_weights": need.row_weights}
 
         if dx is None:
-            dx, dA, dB, dw = native(overload("_lora_backward"), *operands, need_x=need.x, **options)
+            dx, dA, dB, dw = native(overload("_lora_backward"), *operands, need.x, need.A, need.B, **options)
         else:
-            dA, dB, dw = native(overload("_lora_backward_onto_"), dx, *operands, **options)
+            dA, dB, dw = native(overload("_lora_backward_onto_"), dx, *operands, need.A, need.B, **options)
         return Gradients(dx if need.x else None, dA, dB, dw[0] if need.row_weights else None)
 
     def composed(
@@ -276,22 +276,23 @@ class _LoraLayers(torch.autograd.Function):
         if x is not None and ctx.rows is not None:
             x = x[ctx.rows]
 
+        is_composed = _must_be_composed(grads)
+
         # The gradient of the alias is overwritten, unless a hook has retained it.
         dx = None
-        if of_alias is not None and is_unshared(of_alias) and not must_be_composed(of_alias, None):
+        if of_alias is not None and not is_composed and is_unshared(of_alias):
             dx, of_alias = of_alias, None
 
         of_inputs: list[Tensor | None] = []
-        is_composed = False  # from then on, dx may be shared
+        end = 0
         for record, grad, grad_of_h in zip(ctx.records, grads[::2], grads[1::2]):
             need, none = record.need, (None,) * len(record.scaling)
-            own, saved = saved[: 5 + 2 * len(none)], saved[5 + 2 * len(none) :]
+            start, end = end, end + 5 + 2 * len(none)
             if (given := grad_of_h if grad is None else grad) is None:
                 of_inputs += None, None, None, *none, *none
                 continue
 
-            h, layer = _restore(own, record, given)
-            is_composed = is_composed or must_be_composed(given, grad_of_h)
+            h, layer = _restore(saved[start:end], record, given)
             if is_composed:
                 if record.originals is not None:
                     layer = layer._replace(A=record.originals[0], B=record.originals[1])
@@ -312,6 +313,17 @@ class _LoraLayers(torch.autograd.Function):
 
 
 _apply = eager_apply(_LoraLayers)
+
+
+def _must_be_composed(grads: Sequence[Tensor | None]) -> bool:
+    """Only a double backward pass has a gradient of h."""
+    for grad_of_h in grads[1::2]:
+        if grad_of_h is not None:
+            return True
+    for grad in grads:
+        if grad is not None:
+            return must_be_composed(grad, None)
+    return False
 
 
 def _save(saved: list[Tensor | None], h: Tensor, given: Layer, layer: Layer, need: Need) -> _Record:

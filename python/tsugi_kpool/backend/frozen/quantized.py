@@ -56,7 +56,7 @@ def int8_setting(calls: Calls | None) -> str:
 
 def int8_passes(base: nn.Module, x: Tensor) -> Passes:
     """Return how this call of a base layer uses int8."""
-    setting = setting_of_layer(base, x)
+    setting = setting_of_layer(base, x) if x.is_cpu else "off"
     if setting == "off" or torch.compiler.is_compiling():
         return setting
     return passes_of(base, x, setting)

@@ -87,7 +87,7 @@ class Widened(Dense):
     widened_to = torch.float32
 
     def forward(self, x: Tensor, bias: Tensor | None = None, precision: Precision = EXACT) -> Tensor:
-        y = product_of(x.float(), self.tensor.t())
+        y = product_of(x.flatten(0, -2).float(), self.tensor.t()).unflatten(0, x.shape[:-1])
         return y if bias is None else y.add_(bias)
 
     def backward(self, grad: Tensor, precision: Precision = EXACT) -> Tensor:

@@ -272,7 +272,8 @@ class FactoredWeight:
     def _factors_for(self, y: Tensor, transposed: bool) -> tuple[list[Tensor], list[Tensor]]:
         """Return A and B in the dtype in which they are multiplied. On a GPU, autocast applies as to a linear layer."""
         A, B = (self.right, self.left) if transposed else ([a.mT for a in self.left], [b.mT for b in self.right])
-        is_cast = y.is_cuda and torch.is_autocast_enabled("cuda") and not keeps_float32(y, A)
+        is_autocast = y.is_cuda and torch.is_autocast_enabled("cuda")
+        is_cast = is_autocast and not keeps_float32(y, A, torch.get_autocast_dtype("cuda"))
         if is_cast or A[0].dtype not in ADAPTER_DTYPES[y.dtype]:
             return [a.to(y.dtype) for a in A], [b.to(y.dtype) for b in B]
         return A, B

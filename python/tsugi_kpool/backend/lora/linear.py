@@ -14,8 +14,7 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 
 from ... import ops
-from ...ops import autocast, lora, selftest
-from ...ops.autograd import wants_grad
+from ...ops import lora, selftest
 from ...ops.frozen import Precision
 from ...ops.lora import KERNELS, Group, Layer
 from ...util.warn import warn_user
@@ -108,7 +107,9 @@ class LinearPlan(Plan):
     offset: Tensor | None = None  # the sum of the adapters' scaled biases
     is_one_group: bool = False  # which has all of the layer's adapters
     has_kernels: bool = True  # whether the device runs the LoRA kernels; set by refuse()
-    frozen: Base | None = None  # the base layer, unless it must be called; set by choose_route()
+    # choose_route() sets the rest.
+    frozen: Base | None = None  # the base layer, unless it must be called
+    cast: torch.dtype | None = None  # the dtype of autocast, if that is enabled
 
     @classmethod
     def of(cls, base: Any, widen: bool, adapters: list[Adapter]) -> Any:
@@ -163,7 +164,8 @@ class LinearPlan(Plan):
     def choose_route(self, x: Tensor, row_weights: Tensor | Runs | None = None, is_alone: bool = True) -> str:
         """Read the base layer, and return the route of an eager call."""
         frozen = self.frozen = read_dense(self.base) if self.dense else read_quantized(self.base, x)
-        if not self.has_kernels or (is_launched(x) and self._prefers_matmuls(x, is_alone)):
+        self.cast = torch.get_autocast_dtype(device_type(x)) if is_autocast(x) else None
+        if not self.has_kernels or (not x.is_cpu and self._prefers_matmuls(x, is_alone)):
             return BY_MATMULS
         if frozen is None or isinstance(row_weights, Runs):
             return ADDED
@@ -174,9 +176,9 @@ class LinearPlan(Plan):
     def _prefers_matmuls(self, x: Tensor, is_alone: bool) -> bool:
         """Return whether torch's matmuls are faster than the kernels on this GPU."""
         A, B, _, dropout_p = self.groups[0]
-        dtype = compute_dtype(x)
+        dtype = self.cast or x.dtype
         # With dropout, or for adapters of a wider dtype, the matmuls need several more passes over x and y.
-        if dropout_p or not self.is_plain or not (A[0].dtype is dtype or is_autocast(x)):
+        if dropout_p or not self.is_plain or not (A[0].dtype is dtype or self.cast):
             return False
         if len(A) > 1 or len(A[0]) > _MOST_RANK:
             return min(map(len, A)) > _MOST_RANK
@@ -184,20 +186,21 @@ class LinearPlan(Plan):
         # With one adapter that needs no cast, the matmuls have the lowest launch overhead.
         if is_alone and A[0].dtype is dtype and 0 < x.numel() * len(B[0]) <= _SHORT:
             return True
-        adapters = torch.float32 if keeps_float32(x, A) else dtype
+        adapters = torch.float32 if keeps_float32(x, A, self.cast) else dtype
         return selftest.slowness(x.device, selftest.LORA, dtype, adapters) is not None
 
     def _fused(self, x: Tensor, row_weights: Tensor | None) -> Tensor:
         assert self.frozen is not None
         weight, bias, dtype, _ = self.frozen
-        bias = self._with_offset(bias, dtype)
-        first, *others = self.groups
+        A, B, scaling, dropout_p = self.groups[0]
+        rng = ops.draw_rng(x.device) if dropout_p else None
+        bias = bias if self.offset is None else self._with_offset(bias, dtype)
 
-        layer = Layer(*first, _draw(first, x), row_weights, weight, bias, int8_passes(self.base, x))
-        y = _by_kernels(x, layer)
-        for adapters in others:
+        layer = Layer(A, B, scaling, dropout_p, rng, row_weights, weight, bias, int8_passes(self.base, x))
+        y = _by_kernels(x, layer, self.cast)
+        for adapters in self.groups[1:]:
             y = _onto(y, x, False, adapters)
-        return self.in_base_dtype(y, x)
+        return y if self.dense else self.in_base_dtype(y, x)
 
     def _decoding(self, x: Tensor) -> Tensor:
         assert self.frozen is not None and self.frozen.blocks is not None
@@ -205,13 +208,13 @@ class LinearPlan(Plan):
         return self.frozen.blocks.multiply_adapted(x, self.frozen.bias, self.groups[0][:3], precision)
 
     def _by_matmuls(self, x: Tensor) -> Tensor:
-        if self.can_join_group(x, BY_MATMULS):
+        if self.can_join_group(x, BY_MATMULS) and not in_dispatch_mode():
             return _compute_group(x, [self], BY_MATMULS)[0]
 
         rows = as_rows(x)
         if self.frozen is not None and self.frozen.weight.widened_to is None:
             weight, bias, dtype, _ = self.frozen
-            rows = rows.to(compute_dtype(x))  # once for all matmuls
+            rows = rows.to(self.cast or x.dtype)  # once for all matmuls
             y = add_adapters(weight.forward(rows, self._with_offset(bias, dtype)), rows, self.groups, True)
             return self.in_base_dtype(y.view(*x.shape[:-1], y.shape[1]), x)
 
@@ -255,12 +258,11 @@ class LinearPlan(Plan):
         weight, bias, dtype, _ = self.frozen
         if bias is not None and (bias.requires_grad or bias.dtype is not dtype):
             return False
-        if x.ndim < 2 or not x.numel() or x.shape[-1] != A[0].shape[1] or dtype is not compute_dtype(x):
+        if x.ndim < 2 or not x.numel() or x.shape[-1] != A[0].shape[1] or dtype is not (self.cast or x.dtype):
             return False
         if route is BY_MATMULS and weight.widened_to is None:
-            if not (x.is_contiguous() and (A[0].dtype is dtype or is_autocast(x))):
-                return False
-        return not in_dispatch_mode()  # which may cache the results that the node overwrites
+            return x.is_contiguous() and (A[0].dtype is dtype or self.cast is not None)
+        return True
 
     def in_base_dtype(self, y: Tensor, x: Tensor) -> Tensor:
         """bitsandbytes returns the dtype of its input, even under autocast."""
@@ -272,17 +274,16 @@ class LinearPlan(Plan):
         return (self.offset if bias is None else bias + self.offset).to(dtype)
 
 
-def _by_kernels(x: Tensor, layer: Layer) -> Tensor:
+def _by_kernels(x: Tensor, layer: Layer, cast: torch.dtype | None = None) -> Tensor:
     """Compute a group of one layer. If the previous layer had the same input, both accumulate into one gradient."""
-    adapter, dtype = id(layer.B[0]), x.dtype
-    if is_autocast(x):
-        layer, dtype = _autocast(x, layer), compute_dtype(x)
+    adapter, dtype = id(layer.B[0]), cast or x.dtype
+    if cast is not None:
+        layer = _autocast(x, layer, cast)
 
-    if not (x.requires_grad and torch.is_grad_enabled()):
-        x = x if x.dtype is dtype else x.to(dtype)
-        if wants_grad(layer.A, layer.B, layer.bias, layer.base, layer.row_weights):
-            return lora.compute(x, Group(KERNELS, [layer]))[0]
-        return KERNELS.forward(x, layer)[0]
+    if not torch.is_grad_enabled():
+        return KERNELS.forward(x if x.dtype is dtype else x.to(dtype), layer)[0]
+    if not x.requires_grad:
+        return lora.compute(x.to(dtype), Group(KERNELS, [layer]))[0]
 
     link = chain.take(x, dtype, adapter)
     y, *alias = lora.compute(link.x, Group(KERNELS, [layer], is_chained=x.numel() >= chain.MIN_ELEMENTS))
@@ -317,26 +318,23 @@ def _draw(adapters: Adapters, x: Tensor) -> Tensor | None:
     return ops.draw_rng(x.device) if adapters[3] else None
 
 
-def _autocast(x: Tensor, layer: Layer) -> Layer:
+def _autocast(x: Tensor, layer: Layer, dtype: torch.dtype) -> Layer:
     """Cast a layer as autocast does for ``F.linear``."""
     A, B, scaling, dropout_p, rng, row_weights, weight, bias, int8, *_ = layer
     assert weight is not None
-    dtype = compute_dtype(x)
-    weight = weight.to(dtype)
     if bias is not None and bias.dtype is not dtype:
         bias = bias.to(dtype)
-    if not keeps_float32(x, A):
-        A, B = autocast.caster(device_type(x))((A, B))
-    return Layer(A, B, scaling, dropout_p, rng, row_weights, weight, bias, int8)
+    if A[0].dtype is not dtype and not keeps_float32(x, A, dtype):
+        A, B = [a.to(dtype) for a in A], [b.to(dtype) for b in B]
+    return Layer(A, B, scaling, dropout_p, rng, row_weights, weight.to(dtype), bias, int8)
 
 
-def keeps_float32(x: Tensor, A: Sequence[Tensor]) -> bool:
-    """Return whether adapters skip autocast.
+def keeps_float32(x: Tensor, A: Sequence[Tensor], cast: torch.dtype | None) -> bool:
+    """Return whether adapters skip autocast to this dtype.
 
     That pays only beside bfloat16. Beside float16, the kernels multiply float32 adapters in TF32, which is slower.
     """
-    is_wide = x.is_cuda and A[0].dtype is torch.float32 and torch.is_autocast_enabled("cuda")
-    is_split = is_wide and torch.get_autocast_dtype("cuda") is torch.bfloat16
+    is_split = cast is torch.bfloat16 and x.is_cuda and A[0].dtype is torch.float32
     return is_split and sum([a.shape[-2] for a in A]) <= _MOST_FLOAT32_COLUMNS
 
 
@@ -439,13 +437,14 @@ def plan_of(layer: nn.Module) -> Plan | Refusal | None:
 def _form_group(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> tuple[str, dict[nn.Module, LinearPlan]]:
     """Return the route of the first layer, and the layers from it on that can share its autograd node."""
     layer, first = next(iter(plans.items()))
-    if first.refuse(layer, x) is not None or not ops.is_eager():
+    # A dispatch mode may cache the results that the node overwrites.
+    if first.refuse(layer, x) is not None or not ops.is_eager() or in_dispatch_mode():
         return FUSED, {}
 
     route, members = FUSED, dict[nn.Module, LinearPlan]()
     for layer, plan in plans.items():
         plan.has_kernels = first.has_kernels
-        if refuse_operands(layer, x, plan.groups[0][0][0]):
+        if members and refuse_operands(layer, x, plan.groups[0][0][0]):
             break
         own = plan.choose_route(x, is_alone=False)
         if (members and own is not route) or not plan.can_join_group(x, own):
@@ -456,7 +455,6 @@ def _form_group(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> tuple[str, 
 
 def _compute_group(x: Tensor, plans: Sequence[LinearPlan], route: str) -> list[Tensor]:
     """Return the outputs of one autograd node, with PEFT's dtypes."""
-    is_cast = is_autocast(x)
     layers = []
     for plan in plans:
         assert plan.frozen is not None
@@ -465,7 +463,7 @@ def _compute_group(x: Tensor, plans: Sequence[LinearPlan], route: str) -> list[T
             layers.append(Layer(*adapters, None, None, weight, bias))
         else:
             layer = Layer(*adapters, _draw(adapters, x), None, weight, bias, int8_passes(plan.base, x))
-            layers.append(_autocast(x, layer) if is_cast else layer)
+            layers.append(layer if plan.cast is None else _autocast(x, layer, plan.cast))
 
     group = Group(MATMULS if route is BY_MATMULS else KERNELS, layers)
     outputs = lora.compute(x if x.dtype is dtype else x.to(dtype), group)

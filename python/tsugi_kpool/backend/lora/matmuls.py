@@ -57,9 +57,11 @@ class Matmuls(Engine):
         dtype = weight.widened_to or x.dtype
 
         with torch._C._DisableAutocast(), torch._C._AutoDispatchBelowADInplaceOrView():
-            a, b, rows = a.to(dtype), b.to(dtype), x.flatten(0, -2).to(dtype)
-            y, h, mask = _add_adapter(weight.forward(rows, bias), rows, a, b, scale, dropout_p, may_overwrite=True)
-            y = y.view(*x.shape[:-1], -1).to(x.dtype)
+            wide = x if x.dtype is dtype else x.to(dtype)
+            a, b = a.to(dtype), b.to(dtype)
+            y = weight.forward(wide, bias)
+            _, h, mask = _add_adapter(y.view(-1, y.shape[-1]), wide.flatten(0, -2), a, b, scale, dropout_p, True)
+            y = y if wide is x else y.to(x.dtype)
         return y, h, Layer([a], [b], layer.scaling, dropout_p, mask, None, weight)
 
     def backward(self, grad: Tensor, x: Tensor, h: Tensor, layer: Layer, need: Need, dx: Tensor | None) -> Gradients:
