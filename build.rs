@@ -174,6 +174,11 @@ fn image(kind: &str, device: &str, file: &Path) -> String {
 fn for_older_drivers(ptx: &str) -> String {
     let at = ptx.find("\n.version ").expect("PTX says its version") + 1;
     let rest = ptx[at..].find('\n').map_or("", |end| &ptx[at + end..]);
+    // This newer pragma only tells tools which bytes of a wide load are used.
+    let lines = rest.split_inclusive('\n');
+    let rest: String = lines
+        .filter(|line| !line.contains(".pragma \"used_bytes_mask"))
+        .collect();
     format!("{}.version {PTX_VERSION}{rest}", &ptx[..at])
 }
 

@@ -192,6 +192,12 @@ std::tuple<Torch, Torch> _quantize_4bit(Torch values, Floats table, int64_t bloc
   return pair(*bridge::quantize_4bit(BORROW(values), borrow(table), block_size));
 }
 
+[[maybe_unused]] void _decode_blocks_(
+    Torch values, Torch blocks, Integers codes, int64_t zero, Floats table, Integers step, Integers offset) {
+  bridge::decode_blocks_(
+      BORROW(values), BORROW(blocks), {borrow(codes), zero, borrow(table), borrow(step), borrow(offset)});
+}
+
 Torch _head_backward(Torch grad, Maybe weight, MaybeList quantized, Integers sizes) {
   return bridge::head_backward(BORROW(grad), {BORROW_ALL(weight), BORROW_ALL(quantized), borrow(sizes)})->torch();
 }
@@ -228,6 +234,7 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_head_backward(Tensor grad, Tensor? weight, Tensor[]? quantized=None, int[] sizes=[]) -> Tensor");
   m.def("_head_loss(Tensor hidden, Tensor? weight, Tensor? bias, Tensor targets, float scale, Tensor[]? quantized=None, int[] sizes=[]) -> (Tensor, Tensor)");
   m.def("_quantize_4bit(Tensor values, float[] table, int block_size) -> (Tensor, Tensor)");
+  m.def("_decode_blocks_(Tensor(a!) values, Tensor blocks, int[] codes, int zero, float[] table, int[] step, int[] offset) -> ()");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
 
@@ -265,6 +272,7 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
 
 #ifdef TSUGI_CUDA
 STABLE_TORCH_LIBRARY_IMPL(tsugi, CUDA, m) {
+  TSUGI_OP(m, _decode_blocks_);
   implement_on_every_device(m);
 }
 #endif

@@ -18,9 +18,9 @@ from transformers.models.llama import modeling_llama
 from support.llamas import SHAPES
 from support.nf4 import to_nf4
 from tsugi_kpool import BackendReport, use_backend
-from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 from tsugi_kpool.ops import selftest, varlen
+from tsugi_kpool.ops.gguf_blocks import FORMATS
 
 _QWEN3_MOE = dict(model_type="qwen3_moe", num_attention_heads=32, num_key_value_heads=4, num_experts_per_tok=8)
 #: Llama 3, and the mixture of experts Qwen3-30B-A3B.

@@ -9,6 +9,7 @@
 //! | [`wire`] | wire_pack, wire_unpack |
 //! | [`sparse`] | sparse_pack, sparse_add_ |
 //! | [`gated`], [`rope`], [`softmax_gradient`] | the operators of a decoder layer with these names |
+//! | [`decode_blocks`] | the blocks of GGUF as a dense tensor |
 //! | [`params`] | shared kernel parameter structs |
 //! | [`plan`] | the launches of a layer, recorded instead of run |
 //! | [`tile`] | the block sizes, read from `kernels/` at build time |
@@ -21,6 +22,7 @@
 //! value with the launch, so calls can be captured in a CUDA graph.
 
 pub mod buffer;
+pub mod decode_blocks;
 pub mod experts;
 pub mod gated;
 pub mod lora;
@@ -128,7 +130,8 @@ pub fn kernel_names() -> Vec<String> {
     names.extend(buffer::kernel_names());
     names.extend(wire::kernel_names());
     names.extend(sparse::kernel_names());
-    for stem in ["gated", "gated_backward", "rope", "softmax_gradient"] {
+    let of_decoder = ["gated", "gated_backward", "rope", "softmax_gradient"];
+    for stem in of_decoder.into_iter().chain(["decode_blocks"]) {
         names.extend(["bf16", "f16", "f32"].map(|dtype| format!("tsugi_{stem}_{dtype}")));
     }
     names

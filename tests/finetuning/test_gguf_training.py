@@ -19,10 +19,10 @@ from support.published import OF_LLAMA_CPP
 from support.published_files import write_published
 from tsugi_kpool import FinetuneConfig, FinetuneError, check_backend, finetune, load_gguf, predict, use_backend
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.backend.frozen.gguf_blocks import TORCH_FORMATS
 from tsugi_kpool.comm.base_model import describe_base, differing_weights
 from tsugi_kpool.finetuning.gguf.read.file import GgufFile
 from tsugi_kpool.finetuning.gguf.write import requantized
+from tsugi_kpool.ops.gguf_blocks import TORCH_FORMATS
 from tsugi_kpool.runlog.server import Server
 
 WIDE = {"hidden_size": 256, "intermediate_size": 512, "head_dim": 64, "initializer_range": 0.04}

@@ -10,8 +10,8 @@ import torch
 from support.gguf_models import random_blocks
 from tsugi_kpool.backend.frozen import quantized
 from tsugi_kpool.backend.frozen.experts import Experts, Gate, Routing
-from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
+from tsugi_kpool.ops.gguf_blocks import FORMATS
 from tsugi_kpool.ops.int8 import Balanced
 
 needs_int8 = pytest.mark.skipif(len(quantized.INT8_KERNELS) < 3, reason="this CPU does not use int8")

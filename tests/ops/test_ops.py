@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from support.cases import CASES, DTYPES, TOLERANCE, Case, arguments, relative_error
-from support.good_arguments import COMPOSED, misaligned, typical
+from support.good_arguments import COMPOSED, CUDA_ONLY, misaligned, typical
 from tsugi_kpool import ops, reference
 
 dtypes = pytest.mark.parametrize("dtype, adapter_dtype", DTYPES, ids=lambda d: str(d).removeprefix("torch."))
@@ -25,7 +25,7 @@ def test_every_op_has_a_function_a_reference_and_a_cpu_kernel():
     public = {name for name in names if not name.startswith("_")}
     assert public == set(ops.__all__) - {"available", "draw_rng", "unavailable_reason"}
     assert public == set(reference.__all__) - {"philox4x32", "dropout_keep", "dropout_scale", "dropout_threshold"}
-    for name in names - set(COMPOSED):
+    for name in names - {*COMPOSED, *CUDA_ONLY}:
         assert torch._C._dispatch_has_kernel_for_dispatch_key(f"tsugi::{name}", "CPU"), name
 
 

@@ -9,7 +9,7 @@ from tsugi_kpool.ops import selftest_families
 from tsugi_kpool.ops.selftest_cases import Verdict
 
 CPU = torch.device("cpu")
-FAMILIES = [family for family in selftest_families.CASES if family != "attention"]  # which tests/gpu covers
+FAMILIES = [family for family in selftest_families.CASES if family not in ("attention", "GGUF")]  # see tests/gpu
 
 
 @pytest.mark.parametrize("family", FAMILIES)

@@ -1,6 +1,6 @@
 """``lora_experts`` on the autograd node of LoRA layers, alone or together with the experts' frozen matmul."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -21,16 +21,16 @@ from .lora import NO_NEED, Engine, Gradients, Group, Layer, Need, compute
 
 
 @dataclass(slots=True)
-class _GroupedWeight(FrozenWeight):
-    """[E, I, O], for the rows of x that end at ``ends``."""
+class GroupedWeight(FrozenWeight):
+    """The [E, I, O] tensor that ``read`` returns, for the rows of x that end at ``ends``."""
 
-    tensor: Tensor
+    read: Callable[[], Tensor]
     ends: Tensor
 
     def multiply(self, x: Tensor, bias: Tensor | None, is_backward: bool, precision: Precision) -> Tensor:
         if is_backward:
-            return torch._grouped_mm(x.contiguous(), self.tensor.mT, offs=self.ends)
-        return torch._grouped_mm(x, self.tensor, offs=self.ends)
+            return torch._grouped_mm(x.contiguous(), self.read().mT, offs=self.ends)
+        return torch._grouped_mm(x, self.read(), offs=self.ends)
 
 
 @dataclass
@@ -134,7 +134,7 @@ def grouped_linear(
     rows: Tensor | None,
 ) -> Tensor:
     """Compute ``torch._grouped_mm`` with a frozen weight and adapters. With ``rows``, x is tokens[rows]."""
-    layer = Layer(A, B, scaling, weight=_GroupedWeight(weight, ends), ends=ends)
+    layer = Layer(A, B, scaling, weight=GroupedWeight(lambda: weight, ends), ends=ends)
     return _in_place(x, layer, tokens, rows)
 
 

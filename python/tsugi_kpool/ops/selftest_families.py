@@ -17,7 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from . import reference, varlen
+from . import gguf_blocks, reference, varlen
 from .selftest_cases import LORA, Verdict, device_name, dtype_name, judge, run_selftest
 from .selftest_times import Contest, Dtypes, Function, Noise, Timing, slower_paths, time_paths
 
@@ -227,6 +227,27 @@ def _loss_cases(device: torch.device) -> Iterator[Case]:
             yield Case(dtype_name(dtype), inputs, loss, loss_by_torch, limit)
 
 
+def _decoded(format: str, dtype: torch.dtype, blocks: Tensor) -> list[Tensor]:
+    values = blocks.new_empty(len(blocks), gguf_blocks.TORCH_FORMATS[format].size, dtype=dtype)
+    return [gguf_blocks.decode_by_kernel(blocks, format, values)]
+
+
+def _decoded_by_torch(format: str, dtype: torch.dtype, blocks: Tensor) -> list[Tensor]:
+    return [gguf_blocks.decode(blocks, format, dtype)]
+
+
+def _gguf_cases(device: torch.device) -> Iterator[Case]:
+    generator = torch.Generator("cpu").manual_seed(0)
+    for (format, known), dtype in zip(gguf_blocks.TORCH_FORMATS.items(), itertools.cycle(_LIMITS)):
+        shape = 20_000 // known.size, known.nbytes
+        blocks = torch.randint(256, shape, generator=generator, dtype=torch.uint8, device="cpu")
+        for factor in filter(None, (known.step, known.offset)):  # their exponents keep every value finite
+            blocks[:, factor.start + factor.nbytes - 1].bitwise_and_(7).bitwise_or_(0x38 if factor.nbytes > 1 else 0x78)
+
+        ours, by_torch = (functools.partial(each, format, dtype) for each in (_decoded, _decoded_by_torch))
+        yield Case(f"{format} in {dtype_name(dtype)}", [blocks], ours, by_torch, 0.0)
+
+
 #: The ends and the parents of segments: unrelated sequences, and a tree of shared prefixes.
 _FORESTS = (([150, 151, 153, 156, 160, 165, 300], [-1] * 7), ([70, 140, 143, 200, 300], [-1, 0, 1, 1, 0]))
 Forest = tuple[list[int], list[int]]
@@ -288,6 +309,7 @@ FAMILIES = {
     "gated": Family(_gated_cases, contest=_gated_contest, paths=_FLOATS),
     "rope": Family(_rope_cases, contest=_rope_contest, paths=_FLOATS),
     "loss": Family(_loss_cases, contest=_loss_contest, paths=_FLOATS),
+    "GGUF": Family(_gguf_cases),
     "attention": Family(_attention_cases),
 }
 CASES = {name: family.cases for name, family in FAMILIES.items() if family.cases is not None}

@@ -1,9 +1,10 @@
 """The frozen matrices of a layer's experts, which stay quantized or in a mapped file, and look like one tensor.
 
 transformers keeps the gate and up projections in one parameter, and a file keeps them apart. They are never joined
-here. A grouped matmul reads one expert at a time. Any other code that reads the tensor gets decoded values.
+here. A grouped matmul decodes them for each pass. Any other code that reads the tensor gets decoded values.
 """
 
+import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -12,10 +13,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from ...ops.experts import GroupedWeight
 from ..core.plan import FLOATS
 from .stored_weight import Storage, StoredWeight, is_stored, storages_of
 
 _aten = torch.ops.aten
+#: The mean rows of an expert from which nearly all experts are used.
+_LEAST_ROWS = 2
 
 
 @dataclass(frozen=True)
@@ -83,6 +87,16 @@ class ExpertWeight(StoredWeight):
         """Return an expert's outputs for the inputs x. No decoded weight is kept for the backward pass."""
         return self._joined([F.linear(x, part) for part in self.parts_of(expert)], dim=1)
 
+    def project_groups(self, x: Tensor, ends: Tensor) -> Tensor:
+        """Like :meth:`project`, for the rows of all experts. Each pass decodes one whole part at a time."""
+
+        def read(part: Tensor) -> Tensor:
+            values = part.dequantize(x.dtype) if is_stored(part) else part.to(x.dtype)
+            return values.unflatten(0, (len(self), -1)).mT
+
+        weights = (GroupedWeight(functools.partial(read, part), ends) for part in self.parts)
+        return self._joined([weight.forward(x) for weight in weights], dim=1)
+
     def _joined(self, parts: list[Tensor], dim: int) -> Tensor:
         if self.expert_layout.is_interleaved:
             return torch.stack(parts, dim + 1).flatten(dim, dim + 1)
@@ -109,11 +123,12 @@ class ExpertWeight(StoredWeight):
     def __torch_function__(
         cls, function: Callable[..., object], types: object, args: tuple = (), kwargs: dict | None = None
     ) -> object:
+        # The parts must get their own F.linear, because torch's would save their decoded values.
+        if function is torch._grouped_mm or is_grouped_fallback(function):
+            result = _grouped_matmul(function, *args, **kwargs or {})
+            if result is not None:
+                return result
         with torch._C.DisableTorchFunctionSubclass():
-            if function is torch._grouped_mm or is_grouped_fallback(function):
-                result = _grouped_matmul(*args, **kwargs or {})
-                if result is not None:
-                    return result
             return function(*args, **kwargs or {})
 
     def _on_storage(self, function: torch._ops.OpOverload, given: dict) -> object:
@@ -142,7 +157,7 @@ def is_grouped_fallback(function: object) -> bool:
 
 
 def _grouped_matmul(
-    x: Tensor, weight: Tensor, offs: Tensor | None = None, *others: object, **named: object
+    function: object, x: Tensor, weight: Tensor, offs: Tensor | None = None, *others: object, **named: object
 ) -> Tensor | None:
     """Multiply the rows from ``offs[e - 1]`` to ``offs[e]`` by expert e. Return None for any other use."""
     has_options = any(value is not None for value in (*others, *named.values()))
@@ -152,6 +167,10 @@ def _grouped_matmul(
         return None
     if weight.requires_grad and torch.is_grad_enabled():
         raise RuntimeError(weight.FROZEN)
+
+    # Reading the offsets would wait for a GPU. That pays only for a few rows, which leave most experts undecoded.
+    if function is torch._grouped_mm and x.is_cuda and len(x) >= _LEAST_ROWS * len(weight):
+        return weight.project_groups(x, offs)
 
     bounds = [0, *offs.tolist(), len(x)]
     *groups, rest = x.split([end - start for start, end in itertools.pairwise(bounds)])

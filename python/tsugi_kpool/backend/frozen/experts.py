@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.autograd.function import FunctionCtx
 
 from ...ops.autograd import below_autograd, eager_apply, must_be_composed, overload, wants_grad
+from ...ops.gguf_blocks import FORMATS
 from ...ops.int8 import Passes, forward_arguments, in_backward
 from . import read_ahead
-from .gguf_blocks import FORMATS
 from .stored_weight import block_formats, storages_of
 
 #: The kinds of the operator: SiLU, and GELU with the tanh approximation.

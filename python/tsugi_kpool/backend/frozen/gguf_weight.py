@@ -12,8 +12,8 @@ from torch import Tensor
 
 from ... import ops
 from ...ops.frozen import Blocks, FrozenWeight, Precision, Sizes
-from ..core.plan import FLOATS, compute_dtype
-from .gguf_blocks import FORMATS, decode
+from ...ops.gguf_blocks import FORMATS, TORCH_FORMATS, decode, decode_by_kernel
+from ..core.plan import FLOATS, compute_dtype, has_kernels
 from .stored_weight import Storage, StoredWeight, is_stored
 
 _aten = torch.ops.aten
@@ -56,10 +56,13 @@ class GgufWeight(StoredWeight):
     def decoded_rows(self, dtype: torch.dtype) -> Iterator[tuple[slice, Tensor]]:
         """Yield consecutive ranges of rows with their values."""
         for rows in self._chunks():
-            yield rows, decode(self.blocks[rows], self.format, dtype)
+            yield rows, self.with_blocks(self.blocks[rows]).dequantize(dtype)
 
     def dequantize(self, dtype: torch.dtype | None = None) -> Tensor:
         values = torch.empty(self.shape, dtype=dtype or self.dtype, device=self.device)
+        if values.is_cuda and self.format in TORCH_FORMATS and ops.is_eager() and has_kernels("GGUF", values):
+            return decode_by_kernel(self.blocks, self.format, values)
+
         for rows in self._chunks():
             decode(self.blocks[rows], self.format, values[rows])
         return values
@@ -121,7 +124,7 @@ def _linear(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor
 
 @dataclass(slots=True)
 class _InChunks(FrozenWeight):
-    """Decodes some rows at a time with torch. A CPU computes in float32, because it may only emulate 16 bits."""
+    """Decodes some rows at a time. A CPU computes in float32, because it may only emulate 16 bits."""
 
     weight: GgufWeight
 

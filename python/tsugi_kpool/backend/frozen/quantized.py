@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from ... import ops
 from ...ops.autograd import wants_grad
 from ...ops.frozen import Blocks, Precision
+from ...ops.gguf_blocks import FORMATS
 from ...ops.int8 import Passes
 from ..core.calls import CALLS, Calls
 from ..core.plan import (
@@ -28,7 +29,6 @@ from ..core.plan import (
 from ..core.refusal import Refusal
 from . import sparse_head
 from .balancing import passes_of
-from .gguf_blocks import FORMATS
 from .gguf_weight import GgufWeight
 from .stored_weight import is_stored
 

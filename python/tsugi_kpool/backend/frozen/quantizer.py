@@ -8,7 +8,7 @@ from torch import Tensor
 
 from ... import ops
 from ...ops.autograd import native, overload
-from .gguf_blocks import FORMATS
+from ...ops.gguf_blocks import FORMATS
 
 _OP = "bitsandbytes::quantize_4bit"
 #: The values in a block of NF4.

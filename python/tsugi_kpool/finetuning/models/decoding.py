@@ -6,9 +6,9 @@ import torch
 from torch import nn
 from transformers import PreTrainedModel
 
-from ...backend.frozen.gguf_blocks import TORCH_FORMATS
 from ...backend.frozen.stored_weight import StoredWeight, block_formats
 from ...comm.base_model import note_decoded, was_decoded
+from ...ops.gguf_blocks import TORCH_FORMATS
 from ...ops.selftest import dtype_name
 from ...util.warn import warn_user
 from .memory import free_memory
@@ -61,7 +61,7 @@ def _decode(places: Sequence[Place]) -> None:
 def describe_decoding(model: nn.Module) -> str:
     """Say when a GPU decodes this model's weights. Return an empty string for any other model or device."""
     if places := [*_quantized(model)]:
-        advice = "there is no room to decode the weights once. The original model with --load-in-4bit is faster"
+        advice = "there is no room to decode the weights once, so each pass decodes them"
         return "" if _weight_at(places[0]).is_cpu else advice
     return "the weights were decoded once" if was_decoded(model) else ""
 

@@ -7,8 +7,8 @@ from transformers import GptOssForCausalLM, PreTrainedModel
 
 from ... import ops
 from ...backend.frozen.expert_weight import ExpertLayout, ExpertWeight
-from ...backend.frozen.gguf_blocks import mxfp4_blocks
 from ...backend.frozen.gguf_weight import GgufWeight
+from ...ops.gguf_blocks import mxfp4_blocks
 from ..errors import FinetuneError
 from .checkpoint import Checkpoint
 from .source import ModelSource

@@ -14,13 +14,13 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
+from ....ops.gguf_blocks import FORMATS
 from ...core.calls import CALLS
 from ...core.plan import FLOATS, has_cpu_kernels, is_plain
 from ...core.refusal import Refusal
 from ...frozen import dense
 from ...frozen.expert_weight import ExpertWeight
 from ...frozen.experts import ACTIVATIONS, Experts, Gate, Routing
-from ...frozen.gguf_blocks import FORMATS
 from ...frozen.quantized import int8_passes
 from ...frozen.stored_weight import block_formats, is_stored
 from ...lora.experts import FactoredWeight, refuse_implementation

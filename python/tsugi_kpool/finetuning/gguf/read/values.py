@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from ....backend.frozen.gguf_blocks import decode
+from ....ops.gguf_blocks import decode
 from .file import StoredTensor
 
 FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}

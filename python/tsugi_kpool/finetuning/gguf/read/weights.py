@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 
 from ....backend.frozen.expert_weight import ExpertLayout, ExpertWeight
-from ....backend.frozen.gguf_blocks import decode
 from ....backend.frozen.gguf_weight import GgufWeight
 from ....base_record import FLOAT, LENGTH, Sample
 from ....comm.base_model import sampled_row
+from ....ops.gguf_blocks import decode
 from ..errors import UnsupportedError
 from ..families.decoder import Decoder
 from ..families.experts import is_of_experts

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ....backend.frozen.gguf_blocks import TORCH_FORMATS, BlockFormat
+from ....ops.gguf_blocks import TORCH_FORMATS, BlockFormat
 from ...progress import advance
 from ..families.experts import ROUTERS
 from ..families.names import module_of

@@ -5,7 +5,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ....backend.frozen.gguf_blocks import mxfp4_blocks
+from ....ops.gguf_blocks import mxfp4_blocks
 from ..errors import UnsupportedError
 from .inputs import Checkpoint
 
