@@ -17,6 +17,8 @@ from ..util.warn import warn_user
 from .model_card import add_loading_note
 from .peft_type import KPOOL
 
+__all__ = ["KPOOL", "KPoolLoraConfig", "recommend_buffer_convergence_eps"]
+
 RoutingStrategy = Literal["round_robin", "random", "loss_aware"]
 AggregationMode = Literal["synchronous", "buffer_convergence"]
 Trigger = Literal["variance", "steps", "noise_scale", "relative"]

@@ -30,6 +30,8 @@ from .tying import tie_heads, untie_bases
 from .watch import UNATTACHED, LookForUnattached, trained_unattached, warn_if_held
 from .whole import whole_pool
 
+__all__ = ["KPoolLoraConfig", "KPoolModel"]
+
 
 class KPoolModel(PoolTuner):
     """PEFT tuner that builds and manages the N adapters of each pool.

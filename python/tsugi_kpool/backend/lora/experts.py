@@ -42,7 +42,7 @@ class ParameterPlan(Plan):
 
     op = "lora_experts"
 
-    def __init__(self, module: nn.Module, name: str, weight: Parameter, args: tuple, kwargs: dict):
+    def __init__(self, module: nn.Module, name: str, weight: Tensor, args: tuple, kwargs: dict):
         self.module, self.name, self.weight, self.args, self.kwargs = module, name, weight, args, kwargs
         self.left: list[Tensor] = []
         self.right: list[Tensor] = []

@@ -9,6 +9,8 @@ from .fields import FAILURE_COLUMNS, Field, Reference, UnknownLayout, as_option,
 from .formats import CURRENT, FORMATS, RunFormat
 from .report import DataError
 
+__all__ = ["NAMES", "Columns", "InputColumns", "Layout", "UnknownLayout", "normalize"]
+
 #: The column names of each field. The second group counts only if the row has no name from the first.
 NAMES = {
     "messages": ("messages conversations", "conversation dialogue dialog chat"),
