@@ -153,10 +153,10 @@ TSUGI_DEVICE void decode_blocks(const DecodeBlocksParams& p) {
 
 }  // namespace tsugi
 
-#define TSUGI_KERNEL(T)                                                                \
-  extern "C" __global__ void __launch_bounds__(tsugi::DECODE_THREADS, 4)               \
-      tsugi_decode_blocks_##T(const __grid_constant__ tsugi::DecodeBlocksParams p) {   \
-    tsugi::decode_blocks<tsugi::T>(p);                                                 \
+#define TSUGI_KERNEL(T)                                                              \
+  extern "C" __global__ void __launch_bounds__(tsugi::DECODE_THREADS, 4)             \
+      tsugi_decode_blocks_##T(const __grid_constant__ tsugi::DecodeBlocksParams p) { \
+    tsugi::decode_blocks<tsugi::T>(p);                                               \
   }
 TSUGI_KERNEL(bf16)
 TSUGI_KERNEL(f16)

@@ -268,8 +268,8 @@ class _LoraLayers(torch.autograd.Function):
     @staticmethod
     def backward(ctx: _Context, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
         of_alias = grads[-1] if len(grads) % 2 else None
-        if of_alias is not None and grads[0] is None and grads[1] is None:
-            # Only a later layer of the chain is differentiated. An earlier pass may have freed this one's tensors.
+        if grads[0] is None and grads[1] is None and len(ctx.records) == 1:
+            # At most a later layer of the chain is differentiated. An earlier pass may have freed this one's tensors.
             return of_alias, *(None,) * (len(ctx.needs_input_grad) - 1)
 
         x, *saved = ctx.saved_tensors

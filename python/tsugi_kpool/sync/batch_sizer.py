@@ -11,7 +11,7 @@ import torch
 
 _WINDOW = 5  # steps per decision
 #: Workers within this factor of the fastest count as equal, so that noise does not change their batches.
-SIMILAR = 1.15
+SIMILAR = 1 / 0.85
 _TOLERANCE = 1.1
 _MIN_ELASTICITY = 0.25  # below this d log(time) / d log(size), a smaller batch loses data and saves no time
 _PATIENCE = 1, 32  # decisions before a change that failed is tried again; doubles with each failure
