@@ -228,7 +228,7 @@ import pytest
 import torch
 from support.peft_models import lora_model, run
 from tsugi_kpool import ops, use_backend
-from tsugi_kpool.backend import frozen
+from tsugi_kpool.backend.frozen import dense as frozen
 
 assert not ops.available()
 try:

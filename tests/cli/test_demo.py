@@ -377,6 +377,8 @@ def test_doctor_detects_wrong_result(monkeypatch, capsys, process_wide, self_tes
     original = ops.lora_linear
     monkeypatch.setattr(ops, "lora_linear", lambda *args: original(*args) * 1.5)
     monkeypatch.setattr("tsugi_kpool.ops.selftest_cases.OPERATORS", ops)
+    compute = ops.lora.compute  # which the layers call
+    monkeypatch.setattr(ops.lora, "compute", lambda *args: [y * 1.5 for y in compute(*args)])
     # With the backend enabled process-wide, as by TSUGI_KPOOL_BACKEND, doctor must still get PEFT's own result.
     with use_backend() if process_wide else contextlib.nullcontext():
         assert main(["doctor"]) == 1

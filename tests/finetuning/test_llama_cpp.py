@@ -277,7 +277,8 @@ def test_train_warns_of_prompts_that_llama_cpp_tokenizes_differently(name, expec
 def test_export_warns_of_prompts_that_only_transformers_normalizes(capsys):
     save_adapter("qwen2.5")
     questions = ["Where is it?", DECOMPOSED]
-    TrainedRows("text", frozenset(), [Pair(question, "", "Here.") for question in questions]).save(Path("adapter"))
+    rows = TrainedRows("text", frozenset(), [Pair(question, "", "Here.") for question in questions])
+    rows.save(Path("adapter"), with_pairs=True)
 
     assert export() == 0 and "llama.cpp tokenizes 1 of 2" in capsys.readouterr().err
     with serve() as server:
