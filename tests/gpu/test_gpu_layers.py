@@ -106,7 +106,7 @@ def test_4bit_layer_is_base_layer_for_each_pass_and_never_saved(monkeypatch, nee
 
 
 def test_4bit_layer_that_computes_in_another_dtype_is_called():
-    layer, x = layers("nf4")[0].base_model.model[0].base_layer, torch.ones(3, 64, device="cuda")
+    layer, x = layers("nf4")[0].base_model.model[0].base_layer, torch.ones(base_layer.MIN_ROWS, 64, device="cuda")
     assert base_layer.read_quantized(layer, x.to(HALF)) is not None
     assert base_layer.read_quantized(layer, x) is None
 
