@@ -82,7 +82,7 @@ def test_decoding_moves_few_bytes(format):
     blocks = random_blocks(format, 64, 256)
     with Traffic() as traffic:
         values = decode(blocks, format, torch.float16)
-    limit = {"Q8_0": 4, "Q4_0": 6, "Q4_1": 6, "Q4_K": 7, "Q2_K": 9, "MXFP4": 22, "NF4": 22}.get(format, 15)
+    limit = {"Q8_0": 4, "Q4_0": 6, "Q4_1": 6, "Q4_K": 6.5, "Q2_K": 9, "MXFP4": 22, "NF4": 22}.get(format, 15)
     assert traffic.nbytes < limit * values.numel()
 
 

@@ -12,7 +12,6 @@ Experts that ``experts.py`` cannot compute keep their forward. :class:`FastMatmu
 Without the native library, only the emulated dtypes are covered, and torch multiplies them in float32.
 """
 
-import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -288,7 +287,7 @@ def lora_linear(x: Tensor, *others: Any, int8: Passes) -> Tensor:
         operands: list[Any] = [x, *others[:4]]
         if torch.is_autocast_enabled("cpu"):
             operands = autocast.caster("cpu")(operands)
-        return functools.partial(lora.lora_linear, int8=int8)(*operands, *others[4:])
+        return lora.lora_linear(*operands, *others[4:], int8=int8)  # type: ignore[misc]
 
     is_used = int8 == "all" or (int8 != "off" and x.requires_grad)
     return torch.ops.tsugi._lora_linear.default(x, *others, int8=int8) if is_used else ops.lora_linear(x, *others)
