@@ -19,6 +19,7 @@ SUBJECTS = {
     "GPUs": {
         "gpu": "gpu.main",
         "step-cost": "device.step_cost",
+        "graphs": "device.graphs",
         "launches": "kernels.launches",
     },
     "Training steps and memory": {

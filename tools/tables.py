@@ -268,6 +268,17 @@ def straggler_loss_table() -> str:
     return table(["Share of DDP's fall in loss", "Seed 0", "Seed 1"], [[name, *each] for name, each in shares.items()])
 
 
+def graphs_table() -> str:
+    rows = []
+    for run in json.loads((RESULTS / "layers" / "graphs-zen3.json").read_text())["rows"]:
+        model, weights, _, *options = run["workload"].split(",")
+        label = ", ".join([model, "NF4" if weights == "nf4" else "bfloat16", *options])
+        times = (f"{run[f'{name}_ms']:.0f}" for name in ("peft", "eager", "graphs"))
+        growths = (f"{run[f'{name}_over_eager'] - 1:+.0%}" for name in ("tokens", "reserved"))
+        rows.append([label, *times, str(run["captures"]), *growths])
+    return table(["Host's ms per step", "PEFT", "eager", "with graphs", "graphs", "tokens", "reserved memory"], rows)
+
+
 def step_cost_table() -> str:
     runs = json.loads((RESULTS / "layers" / "step-cost.json").read_text())["rows"]
     times_ms = {(run["workload"], gpu, run["contender"]): ms for run in runs for gpu, ms in run["device_ms"].items()}
@@ -337,6 +348,7 @@ def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "docs" / "engines.md", gguf_families_table()
     yield ROOT / "docs" / "kernels.md", step_cost_table()
+    yield ROOT / "docs" / "kernels.md", graphs_table()
     yield ROOT / "docs" / "precision.md", gradients.table(read_lines("layers/gradients-zen3.jsonl"))
     yield ROOT / "docs" / "operators.md", operators_table()
     yield ROOT / "docs" / "benchmark.md", trainer_table()

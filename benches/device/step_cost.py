@@ -66,12 +66,16 @@ def estimates(names: Sequence[str], contenders: Sequence[str], rounds: int) -> I
 
 
 def on_stand_in(capability: int, names: Sequence[str], contenders: Sequence[str], rounds: int) -> list[Row]:
+    return rows_on_stand_in(capability, ["step-cost", *names, "--contenders", *contenders, "--rounds", str(rounds)])
+
+
+def rows_on_stand_in(capability: int, arguments: Sequence[str]) -> list[Row]:
+    """Run a benchmark with ``--inside`` in a process on the stand-in, and return the rows that it prints."""
     with tempfile.TemporaryDirectory() as folder:
         flags = f"-DCAPABILITY={capability} -DSIZES_ONLY"
         environment = stand_in.environment(Path(folder), runtime=flags, counts=True)
         environment["PYTHONPATH"] = os.pathsep.join(sys.path)
-        command = [sys.executable, "-m", "benches", "step-cost", *names, "--contenders", *contenders, "--inside"]
-        command += "--rounds", str(rounds)
+        command = [sys.executable, "-m", "benches", *arguments, "--inside"]
         done = subprocess.run(command, env=environment, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True)
     return [*map(json.loads, done.stdout.splitlines())]
 

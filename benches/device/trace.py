@@ -33,6 +33,11 @@ def _launches() -> int:
     return sum(variable(name).value for name in ("kernels", "gemms", "launches"))
 
 
+def host_clock() -> float:
+    """Return this process's seconds, with an estimate of those that the stand-in leaves out of its launches."""
+    return time.process_time() + _launches() * roofline.LAUNCH_S + variable("gemms").value * roofline.GEMM_S
+
+
 def _allocated() -> int:
     """Return the bytes of all allocations so far, including those that were freed."""
     return torch.cuda.memory_stats_as_nested_dict()["requested_bytes"]["all"]["allocated"]
@@ -60,9 +65,7 @@ class Trace(Values):
         return self.events
 
     def host_clock(self) -> float:
-        """Return this process's seconds, with an estimate of those that the stand-in leaves out."""
-        left_out = _launches() * roofline.LAUNCH_S + variable("gemms").value * roofline.GEMM_S
-        return time.process_time() + left_out + self.triton_calls * roofline.TRITON_S
+        return host_clock() + self.triton_calls * roofline.TRITON_S
 
     def _add(self, operator: str, cost: Cost) -> None:
         self.events.append(Event(variable("waits").value - self._first_wait, operator, cost))

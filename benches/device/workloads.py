@@ -1,6 +1,7 @@
 """The training steps that ``step-cost`` estimates, with rank 16 on all projections by default."""
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from types import MethodType, SimpleNamespace
@@ -128,12 +129,17 @@ def _in_gguf_blocks(base: transformers.PreTrainedModel) -> None:
 
 def batch_of(workload: Workload, is_joined: bool = False) -> Batch:
     """Return a batch on the CPU. All its sequences begin with the same token."""
-    generator, lengths = torch.Generator().manual_seed(0), ROWS[workload.rows]
-    rows = [F.pad(torch.randint(2, 500, (length - 1,), generator=generator), (1, 0), value=1) for length in lengths]
     prompt = 0.4 if "chat" in workload.rows else 0.0
+    return chat_batch(ROWS[workload.rows], prompt, is_joined or "documents" in workload.rows)
+
+
+def chat_batch(lengths: Sequence[int], prompt: float = 0.4, is_joined: bool = False) -> Batch:
+    """``prompt`` is the share of each row that is not trained."""
+    generator = torch.Generator().manual_seed(0)
+    rows = [F.pad(torch.randint(2, 500, (length - 1,), generator=generator), (1, 0), value=1) for length in lengths]
     labels = [row.masked_fill(torch.arange(len(row)) <= prompt * len(row), -100) for row in rows]
 
-    if is_joined or "documents" in workload.rows:
+    if is_joined:
         parts = dict(input_ids=rows, labels=labels, position_ids=[*map(torch.arange, lengths)])
         return {name: torch.cat(values)[None] for name, values in parts.items()}
     pad = nn.utils.rnn.pad_sequence
@@ -163,11 +169,14 @@ def prepare(model: PeftModel, contender: str) -> BackendReport | None:
     """Set the model up as one of :data:`CONTENDERS`. Run its steps inside :func:`running`."""
     if contender in ("hub", "no-pad", "hub+ours", "liger"):
         _use_triton_kernels(model.get_base_model(), everywhere=contender == "liger")
+    if contender not in OURS:
+        return None
+
+    # The estimates are of eager steps. graphs.py has the host's time with graphs.
+    use = functools.partial(use_backend, model, graphs=False)
     if contender in ("addmm", "python"):  # which leave experts to PEFT
-        return use_backend(model, packing=True, logits=False)
-    if contender == "train":
-        return use_backend(model, "tsugi", packing=True, logits=False)
-    return use_backend(model, "tsugi") if contender in OURS else None
+        return use(packing=True, logits=False)
+    return use("tsugi", packing=True, logits=False) if contender == "train" else use("tsugi")
 
 
 @contextlib.contextmanager

@@ -32,8 +32,8 @@ def _lognormal(mean: float, deviation: float) -> Callable[[random.Random], int]:
 BATCHES = {
     "dense": Batches(4, lambda _: 2048),
     "chat": Batches(16, _lognormal(6.0, 0.6), timed_steps=5),
-    # The batch of Unsloth's notebooks, with rows as long as Alpaca's.
-    "small": Batches(2, _lognormal(5.3, 0.5), accumulation=4),
+    # The batch of Unsloth's notebooks, with rows as long as Alpaca's. Most steps come after the captures of graphs.
+    "small": Batches(2, _lognormal(5.3, 0.5), accumulation=4, timed_steps=24),
     "long": Batches(1, lambda _: 16384),
 }
 

@@ -81,6 +81,7 @@ RUNS = [
     Run(f"sft --method dpo --rows 16 --steps 2 {TRL}", r"tsugi, .* over_fastest_trl \d"),
     Run(f"sft --method grpo --rows 2 --steps 2 {TRL}", r"tsugi, .* over_fastest_trl \d"),
     Run("step-cost tiny,16,512 --capabilities 80 --rounds 1 --contenders unfused train", r"train.*\d"),
+    Run("graphs tiny,16,512-chat --steps 20", r"peft_over_graphs \d.*captures [1-9]"),
     Run("users --tasks text --methods 'in parts' --steps 2 --seeds 0", r"text \| 2 \| in parts \|.*\| \d\.\d{3} "),
     Run("workers --tasks chat --groups '2 workers' --seeds 1", r"chat \| 2 workers \| \d", "bench.CHAT_ROWS = 48"),
 ]

@@ -115,7 +115,6 @@ def captured(model):
     return replay
 
 
-@on_device_only("the stand-in does not replay graphs")
 @pytest.mark.parametrize("options", [{}, LEAN], ids=str)
 def test_a_captured_step_is_right_on_another_batch(options):
     (model, exact), batch = Step(fields=FIELDS).models(), random_batch(4, 256)
@@ -128,7 +127,6 @@ def test_a_captured_step_is_right_on_another_batch(options):
     assert has_called("tsugi_lora") != IS_T4
 
 
-@on_device_only("the stand-in does not replay graphs")
 def test_each_replay_draws_new_dropout_masks():
     (model, _), batch = Step(fields=FIELDS, lora=dict(lora_dropout=0.3)).models(), random_batch(4, 256)
     use_backend(model)

@@ -56,8 +56,8 @@ PARTS = {
     "result tasks planning training export prediction run api",
     "finetuning.gguf.": "errors families text read write",
     "backend.": "core frozen lora rewrites report subclasses merged injection swap check",
-    "backend.rewrites.": "base probing layers packing head generation table backbones decisions planning reading "
-    "other_models passes hint int8_forward model installation",
+    "backend.rewrites.": "base probing layers packing graphs head generation table backbones decisions planning "
+    "reading other_models passes hint int8_forward model installation",
     "data.": "rows files dialogue questions tokens examples",
     "ops::": "scratch arguments activations lora layers experts head decode sync",
 }

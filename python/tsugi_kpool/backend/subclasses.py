@@ -22,6 +22,7 @@ from .lora.kinds import KINDS, SUBCLASSES, Kind
 from .lora.rows import XLORA, xlora_of
 from .report.inspection import replaced_reason
 from .rewrites import installation
+from .rewrites.graphs import replay
 
 #: The layers that follow the process-wide default.
 default_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
@@ -127,6 +128,7 @@ def restore_layer(layer: nn.Module) -> None:
         if "_tsugi_peft_class" in type(layer).__dict__:
             _set_class(layer, original_class(layer))
         del layer.__dict__[CALLS]
+        replay.release(layer)
         if XLORA in layer.__dict__:
             layer.__dict__["forward"] = layer.__dict__.pop(XLORA)
 

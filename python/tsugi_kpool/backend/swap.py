@@ -24,6 +24,7 @@ from .report import inspection
 from .report.backend_report import BackendReport
 from .report.inspection import TunerLayer, inspect_model, unsupported_reason
 from .rewrites.backbones import find_backbones, is_decoder
+from .rewrites.graphs import replay
 from .rewrites.model import find_heads
 from .subclasses import restore_layer, swap_layer, swapped_layers
 
@@ -38,6 +39,7 @@ def use_backend(
     logits: bool | None = None,
     prepack: bool | None = None,
     int8: Int8 | bool | None = None,
+    graphs: bool | None = None,
 ) -> BackendReport:
     """Run the LoRA layers of a PEFT model on ``torch.ops.tsugi``, or switch them back to PEFT.
 
@@ -72,6 +74,8 @@ def use_backend(
         int8: Overrides ``TSUGI_KPOOL_INT8`` until it is given again. ``"auto"`` chooses by the loss. ``"backward"``
             or True computes input gradients in int8 under any loss, ``"all"`` also any forward pass, and ``"off"`` or
             False nothing.
+        graphs: By default, a packed training pass on CUDA is replayed as a CUDA graph where the GPU would otherwise wait
+            for the host. False turns that off and frees the graphs, until it is given again.
 
     Returns:
         A live, printable :class:`BackendReport`. As a context manager, it restores the previous backend on exit.
@@ -88,10 +92,10 @@ def use_backend(
     """
     if backend not in BACKENDS:
         raise ValueError(f"use_backend: backend is {backend!r}, expected one of {', '.join(map(repr, BACKENDS))}")
-    for name, value in dict(packing=packing, logits=logits, prepack=prepack).items():
+    for name, value in dict(packing=packing, logits=logits, prepack=prepack, graphs=graphs).items():
         if not isinstance(value, bool | None):
             raise TypeError(f"use_backend: {name} is {value!r}, expected True, False or None")
-    options = Options(packing, logits, _read_int8(int8))
+    options = Options(packing, logits, _read_int8(int8), graphs)
     if model is None and prepack:
         raise ValueError("use_backend: prepack is True, which needs a model")
     if model is None:
@@ -193,6 +197,7 @@ def _set_options(model: nn.Module, options: Options) -> None:
         for backbone in backbones:  # which counts its passes, and warns, anew
             swap_layer(backbone, DecoderCalls(vars(backbone)[CALLS].options))
     for layer in swapped_layers(model):
+        replay.release(layer)
         calls = vars(layer)[CALLS]
         if not calls.shared:
             calls.options = options.over(calls.options)

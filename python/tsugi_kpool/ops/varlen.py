@@ -56,10 +56,7 @@ class Segments(NamedTuple):
     @classmethod
     def of(cls, ends: Sequence[int], parents: Sequence[int], device: torch.device) -> "Segments":
         """Describe segments with these ends. A parent is an earlier segment, or -1."""
-        paths: list[np.ndarray] = []
-        for start, end, parent in zip((0, *ends), ends, parents):
-            own = np.arange(start, end)
-            paths.append(own if parent < 0 else np.concatenate([paths[parent], own]))
+        paths = key_paths(ends, parents)
         keys = upload(np.concatenate(paths), device) if max(parents) >= 0 else None
 
         lengths = np.array([np.diff((0, *ends)), [*map(len, paths)]])
@@ -68,6 +65,15 @@ class Segments(NamedTuple):
         groups = [Offsets.of(part, device) for part in parts] if len(parts) > 1 else [offsets]
         group_queries, group_keys = np.transpose([part.sum(1) for part in parts]).tolist()
         return cls(offsets, keys, groups, group_queries, group_keys)
+
+
+def key_paths(ends: Sequence[int], parents: Sequence[int]) -> list[np.ndarray]:
+    """Return the tokens that are the keys of each segment."""
+    paths: list[np.ndarray] = []
+    for start, end, parent in zip((0, *ends), ends, parents):
+        own = np.arange(start, end)
+        paths.append(own if parent < 0 else np.concatenate([paths[parent], own]))
+    return paths
 
 
 def _group_starts(lengths: Sequence[int]) -> list[int]:

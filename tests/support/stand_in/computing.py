@@ -2,7 +2,8 @@
 
 Tensors are real CUDA tensors and no dispatch mode is active, so this package, autocast, GradScaler, accelerate and
 bitsandbytes all take their GPU branches. torch's CPU kernels are registered for the CUDA key, and work on the same
-memory. ``formulas.py`` has the operators without one, and ``launches.py`` runs this package's own kernels.
+memory. ``formulas.py`` has the operators without one, ``launches.py`` runs this package's own kernels, and
+``graphs.py`` replays all of them.
 """
 
 import contextlib
@@ -15,9 +16,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils._pytree import tree_map_only
 
 from support import stand_in
-from support.stand_in import launches
+from support.stand_in import graphs, launches
 from support.stand_in.formulas import FORMULAS
 from support.stand_in.values import CPU, on_host, tensors_in, variable
 
@@ -41,6 +43,7 @@ def start():
     import bitsandbytes  # noqa: F401
 
     launches.install()
+    graphs.install()
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "(?s).*Overriding a previously registered kernel")
         _replace_kernels("bitsandbytes")
@@ -76,28 +79,56 @@ def _kernel_for(op):
     def by_formula(keys, args, kwargs):
         with launches.of_torch() as launched:
             results = original.call_boxed(keys, *args, **kwargs)
-        FORMULAS[name](dict(zip(parameters, _for_host(args))) | kwargs, _for_host(results), launched)
-        return results
+        named = dict(zip(parameters, _for_host(args))) | {key: _for_host(value) for key, value in kwargs.items()}
+        compute = functools.partial(FORMULAS[name], named, _for_host(results), launched)
+        compute()
+        return results, compute
+
+    def by_cpu(keys, args, kwargs):
+        result = _on_cpu(op, args, kwargs)
+        return result, _on_addresses(op, args, kwargs, result) if graphs.is_capturing() else None
 
     def kernel(keys, *args, **kwargs):
         launches.calls[name] += 1
         draws = is_random and dict(zip(parameters, args)).get("dropout_p", True)
-        with torch._C.DisableTorchFunction(), _drawing(args, kwargs) if draws else contextlib.nullcontext():
-            return by_formula(keys, args, kwargs) if name in FORMULAS else _on_cpu(op, args, kwargs)
+        with torch._C.DisableTorchFunction():
+            seed = _draw(args, kwargs) if draws else None
+            with _seeded(seed):
+                result, again = (by_formula if name in FORMULAS else by_cpu)(keys, args, kwargs)
+            if graphs.is_capturing():
+                graphs.record(_seeded(seed)(again))
+        return result
 
     return kernel
 
 
-@contextlib.contextmanager
-def _drawing(args, kwargs):
-    """Draw from the device's generator, whose state checkpointing must restore, and leave the CPU's as it is."""
+def _draw(args, kwargs):
+    """Draw from the device's generator, whose state checkpointing must restore."""
     device = tensors_in([*args, *kwargs.values()])[0].device
-    generator = kwargs.get("generator") or torch.cuda.default_generators[device.index]
-    offset = generator.get_offset()
-    with torch.random.fork_rng([]):
-        torch.default_generator.manual_seed(hash((generator.initial_seed(), offset)))
+    return graphs.draw(kwargs.get("generator") or torch.cuda.default_generators[device.index])
+
+
+@contextlib.contextmanager
+def _seeded(seed):
+    """Seed the CPU's kernels, and leave its generator as it is."""
+    with torch.random.fork_rng([], enabled=seed is not None):
+        if seed is not None:
+            torch.default_generator.manual_seed(seed())
         yield
-    generator.set_offset(offset + 4)
+
+
+def _on_addresses(op, args, kwargs, result):
+    """Return a function that computes this call again in the same memory, which it does not keep allocated."""
+    args, kwargs = tree_map_only(Tensor, lambda x: x.clone() if x.is_cpu else x, (args, kwargs))
+    args, options = _for_host(args), {key: _for_host(value) for key, value in kwargs.items()}
+    is_in_place = op._schema.returns and op._schema.returns[0].alias_info
+    targets = [] if is_in_place else _for_host(tensors_in([result]))
+
+    def compute():
+        for target, value in zip(targets, tensors_in([_call(op, [*args], options)])):
+            target.copy_(value)
+
+    return compute
 
 
 def _on_cpu(op, args, kwargs):
@@ -106,6 +137,8 @@ def _on_cpu(op, args, kwargs):
     if len(devices) > 1 and not _MIXES_DEVICES.fullmatch(name):
         raise RuntimeError(f"{name}: expected all tensors to be on the same device, found {devices}")
     variable("waits").value += _waits(name, args)
+    if graphs.is_capturing() and (_waits(name, args) or len(devices) > 1):  # a graph would keep the host's address
+        torch.cuda.current_stream().synchronize()  # which ends the capture with an error
 
     options = {key: _for_host(value) for key, value in kwargs.items()}
     result = _call(op, _for_host(args), options)

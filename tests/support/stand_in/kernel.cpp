@@ -7,6 +7,15 @@ void call(void (*kernel)(Parameters), void* parameters) {
   kernel(*static_cast<Parameters*>(parameters));
 }
 
+template <class Parameters>
+constexpr int size_of(void (*)(Parameters)) {
+  return sizeof(Parameters);
+}
+
+extern "C" __attribute__((visibility("default"))) int parameter_bytes() {
+  return size_of(KERNEL);
+}
+
 extern "C" __attribute__((visibility("default"))) int run(unsigned x, unsigned y, unsigned z, unsigned threads,
                                                           unsigned shared, void* parameters) {
   const std::string fault = simt::launch({x, y, z}, {threads}, shared, 0, [&] { call(KERNEL, parameters); });

@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 from filelock import FileLock
 
-from support.stand_in import HERE
+from support.stand_in import HERE, graphs
 from support.stand_in.values import at_address, variable
 
 _ROOT = HERE.parents[2]
@@ -64,7 +64,9 @@ def _on_torch_launch(arguments):
 
 @ctypes.CFUNCTYPE(c_int, c_char_p, *[c_int] * 5, c_void_p)
 def _on_launch(name, x, y, z, threads, shared, parameters):
-    return _kernel(name.decode())(x, y, z, threads, shared, c_void_p(parameters))
+    kernel = _kernel(name.decode())
+    copied = ctypes.create_string_buffer(ctypes.string_at(parameters, kernel.parameter_bytes()))
+    return graphs.launch(functools.partial(kernel.run, x, y, z, threads, shared, copied))
 
 
 @ctypes.CFUNCTYPE(None, *[c_int] * 6, c_void_p, c_void_p, c_int, c_void_p, c_int, c_void_p, c_void_p, c_int)
@@ -77,12 +79,12 @@ def _on_gemm(data_type, transposes_a, transposes_b, m, n, k, alpha, a, lda, b, l
 
     wide = torch.promote_types(dtype, torch.float32)
     alpha, beta = (at_address(address, wide, (), ()).item() for address in (alpha, beta))
-    c.copy_(torch.addmm(c.to(wide), a.to(wide), b.to(wide), alpha=alpha, beta=beta))
+    graphs.launch(lambda: c.copy_(torch.addmm(c.to(wide), a.to(wide), b.to(wide), alpha=alpha, beta=beta)))
 
 
 @functools.cache
 def _kernel(name):
-    """Return the function that runs a kernel, which is compiled on its first use in a checkout."""
+    """Return the library of a kernel, which is compiled on its first use in a checkout."""
     digest = hashlib.sha256(b"".join(map(Path.read_bytes, _SOURCES))).hexdigest()[:16]
     library = _ROOT / "build" / "stand-in" / digest / f"{name}.so"
     library.parent.mkdir(parents=True, exist_ok=True)
@@ -92,7 +94,7 @@ def _kernel(name):
             macros = f'-DSOURCE="{_source_of(name)}"', f"-DKERNEL={name}"
             subprocess.run([*_COMPILER, *macros, "-shared", "-o", partial, HERE / "kernel.cpp"], check=True)
             partial.replace(library)
-    return ctypes.PyDLL(str(library)).run  # keeps the GIL, so that one kernel runs at a time
+    return ctypes.PyDLL(str(library))  # keeps the GIL, so that one kernel runs at a time
 
 
 def _source_of(name):

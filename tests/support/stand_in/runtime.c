@@ -40,6 +40,9 @@ int stand_in_fault;
 // The stream being captured into a CUDA graph, and whether a synchronization has invalidated the capture.
 static cudaStream_t captured;
 static int has_waited;
+// Whether the capture forbids synchronization in every thread, or else in this one.
+static int is_global;
+static __thread int has_begun;
 
 // The number of host-device synchronizations.
 long stand_in_waits;
@@ -48,8 +51,9 @@ long stand_in_waits;
 static cudaError_t waits(void) {
   ++stand_in_waits;
   if (stand_in_fault) return (cudaError_t)stand_in_fault;
-  has_waited = captured != NULL;
-  return has_waited ? cudaErrorStreamCaptureUnsupported : cudaSuccess;
+  if (!captured || !(is_global || has_begun)) return cudaSuccess;
+  has_waited = 1;
+  return cudaErrorStreamCaptureUnsupported;
 }
 
 #define WAITS(name, ...) \
@@ -163,7 +167,7 @@ cudaError_t cudaPointerGetAttributes(struct cudaPointerAttributes* found, const 
 }
 
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, enum cudaMemcpyKind kind, cudaStream_t stream) {
-  if (kind == cudaMemcpyDeviceToHost && captured) return waits();
+  if (kind == cudaMemcpyDeviceToHost && captured && stream == captured) return waits();
 #ifdef SIZES_ONLY
   // A single bool reads as true, and all else as zero.
   if (kind == cudaMemcpyDeviceToHost) memset(to, bytes == 1, bytes);
@@ -211,11 +215,14 @@ cudaError_t cudaStreamGetCaptureInfo(
 cudaError_t cudaStreamBeginCapture(cudaStream_t stream, enum cudaStreamCaptureMode mode) {
   captured = stream;
   has_waited = 0;
+  is_global = mode == cudaStreamCaptureModeGlobal;
+  has_begun = 1;
   return cudaSuccess;
 }
 
 cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) {
   captured = NULL;
+  has_begun = 0;
   *graph = malloc(16);
   return has_waited ? cudaErrorStreamCaptureInvalidated : cudaSuccess;
 }

@@ -88,6 +88,7 @@ def check_backend(
         logits=options.logits,
         prepack=is_prepacked(model),
         int8=options.int8,
+        graphs=options.graphs,
     )
 
     # SFTTrainer only adds this flag to its batch.

@@ -42,7 +42,20 @@ class Calls:
 
     def __deepcopy__(self, memo: dict) -> "Calls":
         # A copied layer gets its own counters.
-        return self if self.shared else Calls(self.strict, is_head=self.is_head, options=self.options)
+        return self if self.shared else self.from_zero()
+
+    def from_zero(self) -> "Calls":
+        """Return new counters with these settings."""
+        return Calls(self.strict, is_head=self.is_head, options=self.options)
+
+    def add(self, other: "Calls") -> None:
+        self.fast += other.fast
+        for route, count in other.routes.items():
+            self.routes[route] += count
+        for reason, count in other.fallback.items():
+            self.fallback[reason] += count
+        for outcome, count in other.rewrites.items():
+            self.rewrites[outcome] += count
 
     def record_fallback(self, layer: Any, refusal: Refusal) -> None:
         """Count a fallback call. Raise if strict; otherwise warn once per reason."""

@@ -13,6 +13,7 @@ class Options:
     packing: bool | None = None
     logits: bool | None = None
     int8: Int8 | None = None
+    graphs: bool | None = None
 
     def over(self, earlier: "Options") -> "Options":
         """Return these options, with the earlier value of each that has not been given."""

@@ -168,9 +168,14 @@ D = TypeVar("D", bound=Decisions)
 _remembered: weakref.WeakKeyDictionary[nn.Module, list[Decisions]] = weakref.WeakKeyDictionary()
 
 
-def decide_backbone(backbone: nn.Module, device: torch.device) -> BackboneDecisions:
-    """Return the decisions for the backbone as it is now, and let its layers know them."""
-    decisions = _decide(BackboneDecisions, modules_of(backbone), attention.has_kernel(device))
+def decide_backbone(
+    backbone: nn.Module, device: torch.device, modules: list[nn.Module] | None = None
+) -> BackboneDecisions:
+    """Return the decisions for the backbone as it is now, and let its layers know them.
+
+    A caller that has the result of ``modules_of`` passes it, which saves a walk over the model.
+    """
+    decisions = _decide(BackboneDecisions, modules or modules_of(backbone), attention.has_kernel(device))
     vars(backbone)[CALLS].refusals = decisions.refusals
     return decisions
 

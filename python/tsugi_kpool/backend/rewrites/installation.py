@@ -3,6 +3,7 @@
 import functools
 import sys
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 from peft.tuners.tuners_utils import BaseTunerLayer
@@ -18,6 +19,7 @@ from .base.arguments import by_name
 from .base.outer_call import run_outer_call
 from .base.rewrite import Forward
 from .base.shared_keys import avoid_reentrant_checkpointing
+from .graphs import replay
 from .head import loss
 from .layers import attention
 from .layers.layer_rewrite import LayerRewrite
@@ -74,7 +76,7 @@ def methods_for(module: nn.Module) -> dict[str, Callable[..., object]]:
 
     backbones = find_backbones(module)
     if module in backbones:
-        methods = {"forward": _backbone_forward(cls)}
+        methods = {"forward": _backbone_forward(cls), "_apply": _releasing_apply(cls)}
     elif module.base_model in backbones:
         methods = model_methods(cls)
     else:  # such as an encoder-decoder
@@ -112,6 +114,16 @@ def _backbone_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
             return run_backbone(self, calls, inputs)
 
     return forward
+
+
+def _releasing_apply(plain: type[nn.Module]) -> Forward:
+    """Moving or casting a model makes its graphs useless, and the caller may want their memory."""
+
+    def apply(self: nn.Module, *args: Any, **kwargs: Any) -> object:
+        replay.release(self)
+        return plain._apply(self, *args, **kwargs)
+
+    return apply
 
 
 def _layer_forward(plain: type[nn.Module], rewrites: list[LayerRewrite]) -> Forward:

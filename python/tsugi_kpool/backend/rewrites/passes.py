@@ -24,13 +24,16 @@ from .base.outer_call import note_backbone
 from .base.rewrite import NOT_NEEDED, REPLICA, TOO_SMALL, Rewrite
 from .decisions import decide_backbone, latest_decisions
 from .generation import step
+from .graphs import replay
+from .graphs.state import read_state
 from .layers import attention
 from .other_models import suggest_other_models
 from .packing import skipped
 from .packing.batch import GENERATES, INPUTS, for_packing, on_device, option, tokens_of
 from .planning import NO_PADDING, TOO_LITTLE, Planner
+from .probing.survey import modules_of
 from .reading import caller_without_head
-from .table import GENERATION, LAYER_NAMES, PACKING
+from .table import GENERATION, GRAPHS, LAYER_NAMES, PACKING
 
 #: With these, ``packing=True`` has nothing to gain.
 _HARMLESS = (GENERATES, NO_PADDING, TOO_LITTLE, TOO_SMALL)
@@ -65,7 +68,8 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
 
     # With packing=True, the batch may stay on the host, where it is packed without waiting for a GPU.
     device = backbone.device if calls.options.packing and backbone.device.type != "meta" else tokens.device
-    decisions = decide_backbone(backbone, device)
+    modules = modules_of(backbone)
+    decisions = decide_backbone(backbone, device, modules)
     if decisions.is_recurrent and torch.is_grad_enabled():
         _warn_of_leaking_state(calls, inputs)
     suggest_other_models(backbone, calls)
@@ -82,10 +86,18 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
     with dropping_results() if drops_results else contextlib.nullcontext():
         if isinstance(plan, Refusal):
             _warn_of_new_arguments(PACKING, backbone, inputs)
+            replay.make_room(backbone)
             return forward(**on_device(inputs, device))
         skipped.warn_of_read_padding(calls)
         narrowing = planner.narrowing(plan)
-        output = plan.packing.run(backbone, for_packing(inputs, decodes), plan.layout, narrowing)
+        packed = for_packing(inputs, decodes)
+        eagerly = functools.partial(plan.packing.run, backbone, packed, plan.layout, narrowing)
+        if reason := planner.refuse_graph(plan):
+            replay.make_room(backbone)
+            output = eagerly()
+        else:
+            output, reason = replay.run(read_state(modules, decisions, packed), packed, plan.layout, eagerly)
+        GRAPHS.count(backbone, reason)
 
     _watch_skipped(output, planner.skipped(plan, is_narrowed=bool(narrowing)), calls, caller)
     return output if option(backbone, inputs, "return_dict") else output.to_tuple()

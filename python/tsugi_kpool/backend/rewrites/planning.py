@@ -34,7 +34,7 @@ from .packing.forms import CallForm
 from .packing.verification import Packing
 from .probing.copies import Replacements, can_replace
 from .probing.trainers import refuse_caller
-from .table import LAST_LAYER, PACKED_ROW, PACKING, last_block_of
+from .table import GRAPHS, LAST_LAYER, PACKED_ROW, PACKING, last_block_of
 
 NO_PADDING = Refusal("the batch has no padding")
 TOO_LITTLE = Refusal("packing would save too little")
@@ -142,8 +142,17 @@ class Planner:
             return None
         return read if can_replace(self._backbone, last_block_of(self._backbone)) else None
 
-    def _narrows_last_layer(self, layout: Layout) -> bool:
-        """Return whether even a batch without padding gains from being packed, such as one row with a prompt."""
+    def refuse_graph(self, plan: Plan) -> Refusal | None:
+        """Return why this pass is eager whatever the model's state, or None."""
+        reason = GRAPHS.decline(self._backbone, self._inputs, plan.layout)
+        if reason is None and not (self._form.is_decoder and self._form.is_causal and plan.packing.is_one_call):
+            return Refusal("the model is no causal decoder that takes one packed row and returns its hidden states")
+        return reason
+
+    def _gains_from(self, layout: Layout) -> bool:
+        """Even a batch without padding may gain: from a graph, or if the last layer can skip its prompt."""
+        if _pays_off(layout, bool(self._form.windows)) or not GRAPHS.decline(self._backbone, self._inputs, layout):
+            return True
         read = self._read_of_last_layer()
         return read is not None and LAST_LAYER.decline(layout, read) is None
 
@@ -204,7 +213,7 @@ class Planner:
         if 0 < layout.shared < _MIN_SAVING * len(layout.kept) and not decisions.on_cpu:
             layout = batch.row_layout(device, False, isolated)
         must_gain = self._form.is_decoder and not self._calls.options.packing
-        if must_gain and not (_pays_off(layout, bool(self._form.windows)) or self._narrows_last_layer(layout)):
+        if must_gain and not self._gains_from(layout):
             return TOO_LITTLE
 
         form = self._form

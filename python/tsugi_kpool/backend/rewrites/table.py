@@ -20,6 +20,7 @@ from .base.arguments import parameters_of
 from .base.grants import block
 from .base.rewrite import Rewrite, family_of
 from .generation import layers, program, step
+from .graphs import replay, state
 from .head import chunked as head
 from .head import loss, screening, trl_head
 from .layers import (
@@ -380,6 +381,12 @@ LAST_LAYER = Rewrite(
     matches=lambda backbone: bool(last_block_of(backbone)),
     verify=verification.verify_narrowing,
     decline=last_layer.decline,
+)
+GRAPHS = Rewrite(
+    "CUDA graphs",
+    matches=_is_backbone,
+    verify=state.refuse_model,
+    decline=replay.decline,
 )
 GENERATION = Rewrite(
     "generation",

@@ -29,7 +29,7 @@ INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids", *TOKEN
 #: The names of the cache in the versions of transformers.
 CACHES = ("cache", "past_key_values", "cache_params")
 #: Arguments that pass through a backbone.
-_UNUSED = ("labels", "shift_labels", "num_items_in_batch", "logits_to_keep", *BOUNDARIES)
+UNUSED = ("labels", "shift_labels", "num_items_in_batch", "logits_to_keep", *BOUNDARIES)
 #: Outputs that would have the packed shape, or that would be copies outside the loss's graph.
 _OF_LAYERS = ("output_attentions", "output_hidden_states")
 OUTPUTS = (*_OF_LAYERS, "output_router_logits")
@@ -50,7 +50,7 @@ def option(backbone: PreTrainedModel, inputs: Inputs, name: str) -> Any:
 def other_inputs(inputs: Inputs) -> list[str]:
     """Return the names of the arguments that no probe has, such as images and their positions."""
     names = [name for name, value in inputs.items() if not isinstance(value, int | str | None)]
-    others = [name for name in names if name not in INPUTS and name not in _UNUSED]
+    others = [name for name in names if name not in INPUTS and name not in UNUSED]
     if (positions := inputs.get("position_ids")) is not None:
         rows, length = tokens_of(inputs).shape[:2]
         if positions.shape not in ((rows, length), (1, length)):

@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from transformers.utils import ModelOutput
 
 from ...core.plan import original_class
@@ -22,6 +22,14 @@ def run(stack: Path, backbone: nn.Module, inputs: Inputs, layout: Layout, parts:
     if stack:
         return _at_the_stack(stack, backbone, on_device(inputs, layout.device), layout, parts)
 
+    packed = packed_inputs(inputs, layout)
+    with replacing(backbone, {**parts, **neftune.on_padded_rows(backbone, layout)}) as copy:
+        output = on_row(functools.partial(original_class(backbone).forward, copy), inputs | packed, layout)
+    return _unpacked(output, layout)
+
+
+def packed_inputs(inputs: Inputs, layout: Layout) -> dict[str, Tensor]:
+    """Return the arguments that have a value for each token, as one row. They include the positions."""
     shape = tokens_of(inputs).shape[:2]
     positions = inputs.get("position_ids")
     if positions is None:
@@ -29,9 +37,7 @@ def run(stack: Path, backbone: nn.Module, inputs: Inputs, layout: Layout, parts:
 
     per_token = {name: inputs.get(name) for name in ("input_ids", "inputs_embeds", *TOKEN_TYPES)}
     per_token["position_ids"] = positions.expand(shape)
-    packed = {name: layout.pack(value) for name, value in per_token.items() if value is not None}
-    with replacing(backbone, {**parts, **neftune.on_padded_rows(backbone, layout)}) as copy:
-        return _on_row(functools.partial(original_class(backbone).forward, copy), inputs | packed, layout)
+    return {name: layout.pack(value) for name, value in per_token.items() if value is not None}
 
 
 def _at_the_stack(path: Path, backbone: nn.Module, inputs: Inputs, layout: Layout, parts: Replacements) -> ModelOutput:
@@ -41,15 +47,18 @@ def _at_the_stack(path: Path, backbone: nn.Module, inputs: Inputs, layout: Layou
         named = by_name(type(stack).forward, args, kwargs) or {}
         named["hidden_states"] = layout.pack(named["hidden_states"])
         with replacing(stack, {inner[len(path) :]: replace for inner, replace in parts.items()}) as copy:
-            return _on_row(copy, named, layout)
+            return _unpacked(on_row(copy, named, layout), layout)
 
     with replacing(backbone, {path: lambda stack: functools.partial(forward, stack)}) as copy:
         return original_class(backbone).forward(copy, **inputs)
 
 
-def _on_row(forward: Callable[..., ModelOutput], inputs: Inputs, layout: Layout) -> ModelOutput:
+def on_row(forward: Callable[..., ModelOutput], inputs: Inputs, layout: Layout) -> ModelOutput:
     inputs = {name: value for name, value in inputs.items() if name not in BOUNDARIES}  # the layout has them
-    output = forward(**inputs | {"attention_mask": attention.packed_mask(layout.device), LAYOUT: layout})
+    return forward(**inputs | {"attention_mask": attention.packed_mask(layout.device), LAYOUT: layout})
+
+
+def _unpacked(output: ModelOutput, layout: Layout) -> ModelOutput:
     output["last_hidden_state"] = layout.unpack(output.last_hidden_state)
     unpack_router_logits(output, layout)
     return output

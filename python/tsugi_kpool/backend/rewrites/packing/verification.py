@@ -43,6 +43,8 @@ class Packing:
     #: Whether a position of left padding can be computed without the others.
     computes_left_padding: bool
     narrows_last_layer: bool
+    #: Whether the model's own forward gets the packed row, and returns only its hidden states.
+    is_one_call: bool = False
 
 
 class _Comparison:
@@ -133,6 +135,7 @@ def verify_row(find_stack: FindPath, find_last_block: FindPath, backbone: PreTra
         skips_left_padding=True,
         computes_left_padding=comparison.agrees(packed, comparison.isolated),
         narrows_last_layer=comparison.narrows(run, layout, find_last_block(backbone), real),
+        is_one_call=not stack and packed.keys() == {"last_hidden_state"},
     )
 
 
