@@ -3,6 +3,7 @@
 import contextlib
 import gc
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import peft
 import pytest
@@ -248,6 +249,13 @@ def test_a_graph_with_a_fault_of_a_tenth_is_not_trusted(fault, monkeypatch):
 def test_a_busy_gpu_gets_no_graph(monkeypatch):
     monkeypatch.setattr(torch.cuda.Event, "elapsed_time", lambda *_: 1e6)
     assert_stays_eager(Pair(Step(fields=SMALL)), "does not wait for the host")
+
+
+def test_a_model_that_two_threads_train_is_not_captured():
+    pair = Pair(Step(fields=SMALL))
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(loss_of, pair.model, chat_batch(7)).result()
+        assert_stays_eager(pair, "several threads")
 
 
 def test_an_interrupted_capture_leaves_the_model_as_it_was(monkeypatch):

@@ -25,7 +25,6 @@ from .base.rewrite import NOT_NEEDED, REPLICA, TOO_SMALL, Rewrite
 from .decisions import decide_backbone, latest_decisions
 from .generation import step
 from .graphs import replay
-from .graphs.state import read_state
 from .layers import attention
 from .other_models import suggest_other_models
 from .packing import skipped
@@ -86,17 +85,17 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
     with dropping_results() if drops_results else contextlib.nullcontext():
         if isinstance(plan, Refusal):
             _warn_of_new_arguments(PACKING, backbone, inputs)
-            replay.make_room(backbone)
+            replay.before_other_pass(backbone, device)
             return forward(**on_device(inputs, device))
         skipped.warn_of_read_padding(calls)
         narrowing = planner.narrowing(plan)
         packed = for_packing(inputs, decodes)
         eagerly = functools.partial(plan.packing.run, backbone, packed, plan.layout, narrowing)
         if reason := planner.refuse_graph(plan):
-            replay.make_room(backbone)
+            replay.before_other_pass(backbone, device)
             output = eagerly()
         else:
-            output, reason = replay.run(read_state(modules, decisions, packed), packed, plan.layout, eagerly)
+            output, reason = replay.run(modules, decisions, packed, plan.layout, eagerly)
         GRAPHS.count(backbone, reason)
 
     _watch_skipped(output, planner.skipped(plan, is_narrowed=bool(narrowing)), calls, caller)

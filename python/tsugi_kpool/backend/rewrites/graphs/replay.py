@@ -21,7 +21,7 @@ from transformers.utils import ModelOutput
 from ....ops import autograd
 from ....util.texts import first_line
 from ...core.calls import CALLS
-from ...core.plan import original_class
+from ...core.plan import is_capturing, original_class
 from ...core.refusal import Refusal
 from ...core.replay import is_recording
 from ..base.arguments import Inputs
@@ -29,10 +29,11 @@ from ..base.layout import Layout
 from ..base.rewrite import NOT_NEEDED
 from ..packing import row as packed_row
 from ..packing.batch import TOKEN_TYPES
+from ..probing.evidence import Evidence
 from ..probing.probe import Mismatch
 from .capture import Graph, Pool, capture, drawing_from
 from .sizes import Row, Size
-from .state import State, addresses_of, refuse_model
+from .state import State, addresses_of, read_state, refuse_model
 
 MOST_GRAPHS = 24
 #: A graph that has not been replayed for this many passes makes room for a new one.
@@ -97,6 +98,7 @@ class Graphs:
         #: The hashes of the states and sizes that have occurred.
         self._seen: set[int] = set()
         self._passes = 0
+        self._threads: set[int] = set()
         self._output_class: type[ModelOutput] = ModelOutput
 
         self._timing: _Timing | None = None
@@ -104,6 +106,11 @@ class Graphs:
         self._most_waiting = 0
         #: The fewest tokens that get no graph, and why.
         self._limit = sys.maxsize, GPU_IS_BUSY
+
+    def note_thread(self) -> None:
+        """A capture replaces the model's parameters, so a pass of another thread would lose its gradients."""
+        if torch.is_grad_enabled():
+            self._threads.add(threading.get_ident())
 
     def refuse_size(self, tokens: int) -> Refusal | None:
         fewest, reason = self._limit
@@ -141,6 +148,8 @@ class Graphs:
         self._read_timing()
         if reason := self._refusals.get(state.key) or self.refuse_size(size.tokens):
             return reason
+        if len(self._threads) > 1:
+            return Refusal("several threads train the model")
 
         sighting = hash((state.key, size))
         if sighting not in self._seen or size.tokens > self._most_waiting:
@@ -242,13 +251,13 @@ _graphs: weakref.WeakKeyDictionary[nn.Module, Graphs] = weakref.WeakKeyDictionar
 
 
 def run(
-    state: State, inputs: Inputs, layout: Layout, eagerly: Callable[[], ModelOutput]
+    modules: list[nn.Module], evidence: Evidence, inputs: Inputs, layout: Layout, eagerly: Callable[[], ModelOutput]
 ) -> tuple[ModelOutput, Refusal | None]:
     """Return the output of a pass that :func:`decline` has accepted, and why it was eager, if it was."""
-    backbone = state.modules[0]
-    graphs = _graphs.get(backbone) or _graphs.setdefault(backbone, Graphs())
-    with graphs.lock:  # a capture replaces the model's parameters
-        output = graphs.replay(state, inputs, layout)
+    graphs = _graphs_of(modules[0])
+    with graphs.lock:
+        graphs.note_thread()
+        output = graphs.replay(read_state(modules, evidence, inputs), inputs, layout)
         if not isinstance(output, Refusal):
             return output, None
 
@@ -257,9 +266,18 @@ def run(
             return eagerly(), output
 
 
-def make_room(backbone: nn.Module) -> None:
-    if (graphs := _graphs.get(backbone)) is not None:
+def before_other_pass(backbone: nn.Module, device: torch.device) -> None:
+    """Call this before a pass that does not go through :func:`run`."""
+    if device.type != "cuda" or is_capturing():
+        return
+    graphs = _graphs_of(backbone)
+    with graphs.lock:
+        graphs.note_thread()
         graphs.make_room()
+
+
+def _graphs_of(backbone: nn.Module) -> Graphs:
+    return _graphs.get(backbone) or _graphs.setdefault(backbone, Graphs())
 
 
 def release(module: nn.Module) -> None:
