@@ -12,9 +12,7 @@ constexpr int size_of(void (*)(Parameters)) {
   return sizeof(Parameters);
 }
 
-extern "C" __attribute__((visibility("default"))) int parameter_bytes() {
-  return size_of(KERNEL);
-}
+extern "C" __attribute__((visibility("default"))) int parameter_bytes() { return size_of(KERNEL); }
 
 extern "C" __attribute__((visibility("default"))) int run(unsigned x, unsigned y, unsigned z, unsigned threads,
                                                           unsigned shared, void* parameters) {
