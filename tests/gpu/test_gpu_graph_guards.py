@@ -203,9 +203,20 @@ def add_neftune(model):
     embeddings.register_forward_hook(neftune_post_forward_hook)
 
 
+class Wrapped(torch.Tensor):
+    pass
+
+
+def add_buffer(model, tensor):
+    decoder_of(model).norm.register_buffer("unused", tensor)
+
+
 DYNAMIC_ROPE = dict(rope_parameters=dict(rope_type="dynamic", factor=2.0, rope_theta=1e4))
 REFUSED = {
-    "a variant of LoRA": Step(fields=SMALL, lora=dict(use_dora=True)),
+    "DoraLinearLayer": Step(fields=SMALL, lora=dict(use_dora=True)),
+    "ModulesToSaveWrapper": Step(fields=SMALL, lora=dict(modules_to_save=["norm"]), dtype=torch.float32),
+    "a weight is a Wrapped": Step(fields=SMALL),
+    "a weight is sparse": Step(fields=SMALL),
     "peft.tuners.lora.layer.Embedding": Step(fields=SMALL, lora=dict(target_modules=["embed_tokens", "v_proj"])),
     "offloads its tensors": Step(fields=SMALL, checkpointing="offloaded"),
     "needs padded rows": Step(fields=SMALL | dict(head_dim=24)),
@@ -214,16 +225,19 @@ REFUSED = {
     "scaling is not a number": Step(fields=SMALL),
     "no trained parameter": Step(fields=SMALL, lora=dict(target_modules=["lm_head"])),
 }
+PREPARED = {
+    "has a hook (neftune": add_neftune,
+    "scaling is not a number": lambda model: layer_of(model).scaling.update(default=torch.tensor(2.0)),
+    "a weight is a Wrapped": lambda model: add_buffer(model, torch.ones(2, device="cuda").as_subclass(Wrapped)),
+    "a weight is sparse": lambda model: add_buffer(model, torch.ones(2).to_sparse()),
+}
 
 
 @pytest.mark.sample(2)
 @pytest.mark.parametrize("reason", REFUSED)
 def test_a_model_that_is_not_understood_stays_eager(reason):
     pair = Pair(REFUSED[reason])
-    if "neftune" in reason:
-        pair.both(add_neftune)
-    if "scaling" in reason:
-        pair.both(lambda model: layer_of(model).scaling.update(default=torch.tensor(2.0)))
+    pair.both(PREPARED.get(reason, lambda model: None))
     assert_stays_eager(pair, reason)
 
 

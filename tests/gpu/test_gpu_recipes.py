@@ -230,14 +230,15 @@ def test_train(name):
 @once_as(80)
 def test_train_follows_the_cpu_and_waits_only_to_check_the_gradient():
     save(num_hidden_layers=1, vocab_size=len(byte_tokenizer()), max_position_embeddings=96)
-    want, waits = train(facts(2), max_steps=3, use_cpu=True, dtype="float32"), []
+    want, waits = train(facts(2), max_steps=4, use_cpu=True, dtype="float32"), []
 
     def count(*_, **__):
         waits.append(calls.waits())
 
-    found = train(facts(2), max_steps=3, merge=True, gguf="none", on_step_begin=count, on_optimizer_step=count)
+    found = train(facts(2), max_steps=4, merge=True, gguf="none", on_step_begin=count, on_optimizer_step=count)
     assert found.loss == pytest.approx(want.loss, rel=0.01) and found.merged.is_dir()
-    assert waits[-1] - waits[-2] == 1
+    _, eager, capturing, replayed = (end - begin for begin, end in zip(waits[::2], waits[1::2], strict=True))
+    assert eager == replayed == 1 < capturing
 
 
 @only_as(75)

@@ -91,8 +91,7 @@ def _kernel_for(op):
     def kernel(keys, *args, **kwargs):
         launches.calls[name] += 1
         draws = is_random and dict(zip(parameters, args)).get("dropout_p", True)
-        with torch._C.DisableTorchFunction():
-            seed = _draw(args, kwargs) if draws else None
+        with torch._C.DisableTorchFunction(), _drawing(args, kwargs) if draws else contextlib.nullcontext() as seed:
             with _seeded(seed):
                 result, again = (by_formula if name in FORMULAS else by_cpu)(keys, args, kwargs)
             if graphs.is_capturing():
@@ -102,10 +101,10 @@ def _kernel_for(op):
     return kernel
 
 
-def _draw(args, kwargs):
+def _drawing(args, kwargs):
     """Draw from the device's generator, whose state checkpointing must restore."""
     device = tensors_in([*args, *kwargs.values()])[0].device
-    return graphs.draw(kwargs.get("generator") or torch.cuda.default_generators[device.index])
+    return graphs.drawing(kwargs.get("generator") or torch.cuda.default_generators[device.index])
 
 
 @contextlib.contextmanager

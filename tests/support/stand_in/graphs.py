@@ -3,6 +3,8 @@
 Unlike a device, the stand-in also computes during a capture, because that gives the shapes of the results.
 """
 
+import contextlib
+
 import torch
 
 _CUDAGraph = torch._C._CUDAGraph
@@ -33,13 +35,18 @@ def record(kernel):
     _kernels.append(kernel)
 
 
-def draw(generator):
-    """Advance a generator. Return the function that gives a kernel its seed, which in a graph differs by replay."""
+@contextlib.contextmanager
+def drawing(generator):
+    """Yield the function that gives a kernel its seed, which in a graph differs by replay.
+
+    Every kernel advances the generator alike, so that those of attention leave the same masks to later ones.
+    """
     seed, offset = _state_of(generator)
-    generator.set_state(torch.tensor([seed, offset + 4], device="cpu").view(torch.uint8))
     if is_capturing():
-        return lambda: hash((_philox[0], _philox[1] + offset))
-    return lambda: hash((seed, offset))
+        yield lambda: hash((_philox[0], _philox[1] + offset))
+    else:
+        yield lambda: hash((seed, offset))
+    generator.set_state(torch.tensor([seed, offset + 4], device="cpu").view(torch.uint8))
 
 
 def _state_of(generator):

@@ -146,7 +146,7 @@ class Planner:
         """Return why this pass is eager whatever the model's state, or None."""
         reason = GRAPHS.decline(self._backbone, self._inputs, plan.layout)
         if reason is None and not (self._form.is_decoder and self._form.is_causal and plan.packing.is_one_call):
-            return Refusal("the model is no causal decoder that takes one packed row and returns its hidden states")
+            return Refusal("the model does not take its batch as one packed row of a causal decoder")
         return reason
 
     def _gains_from(self, layout: Layout) -> bool:

@@ -257,7 +257,8 @@ def run(
     graphs = _graphs_of(modules[0])
     with graphs.lock:
         graphs.note_thread()
-        output = graphs.replay(read_state(modules, evidence, inputs), inputs, layout)
+        state = read_state(modules, evidence, inputs)
+        output = state if isinstance(state, Refusal) else graphs.replay(state, inputs, layout)
         if not isinstance(output, Refusal):
             return output, None
 

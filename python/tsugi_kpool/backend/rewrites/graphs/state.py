@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from ...core.calls import CALLS
-from ...core.plan import class_name, original_class
+from ...core.plan import class_name
 from ...core.refusal import Refusal
 from ...frozen.stored_weight import is_stored
 from ..base.arguments import Inputs
@@ -33,6 +33,7 @@ _KNOWN_CLASSES = (
 #: The hooks of transformers that do nothing on the host which a later step would need.
 _KNOWN_HOOKS = ("make_inputs_require_grad", "output_capturing_hook")
 _CHECKPOINT = "_gradient_checkpointing_func"
+_FOUR_BITS = "bitsandbytes.nn.modules.Params4bit"
 _PLAIN = (Tensor, nn.Parameter)
 
 _form_of = operator.attrgetter("dtype", "shape", "requires_grad")
@@ -49,10 +50,34 @@ class State(NamedTuple):
     tensors: list[Tensor]
 
 
-def read_state(modules: list[nn.Module], evidence: Evidence, inputs: Inputs) -> State:
+def read_state(modules: list[nn.Module], evidence: Evidence, inputs: Inputs) -> State | Refusal:
+    """Return a refusal if the model has a class of layers or of tensors whose state this cannot read."""
+    if reason := next(filter(None, map(_refuse_class, dict.fromkeys(evidence.survey.classes[1:]))), None):
+        return reason
+    tensors = _tensors_of(modules, evidence)
+    if reason := _refuse_tensors(tensors):
+        return reason
+
     options = {name: value for name, value in inputs.items() if isinstance(value, int | str) and name not in UNUSED}
-    state = State(None, evidence, options, modules, _tensors_of(modules, evidence))
+    state = State(None, evidence, options, modules, tensors)
     return state._replace(key=tuple([read(state) for read in PARTS.values()]))
+
+
+@functools.cache
+def _refuse_class(cls: type[nn.Module]) -> Refusal | None:
+    name = class_name(cls)  # which an accelerated class shares with its original
+    is_usual = name.startswith(("transformers.", "torch.nn.modules."))
+    return None if is_usual or name in _KNOWN_CLASSES else Refusal(f"the model has a layer of type {name}")
+
+
+def _refuse_tensors(tensors: list[Tensor]) -> Refusal | None:
+    with torch._C.DisableTorchFunctionSubclass():
+        for tensor in tensors:
+            if type(tensor) not in _PLAIN and (tensor.requires_grad or class_name(type(tensor)) != _FOUR_BITS):
+                return Refusal(f"a weight is a {type(tensor).__name__}")
+            if tensor.layout is not torch.strided:
+                return Refusal("a weight is sparse")
+    return None
 
 
 def _tensors_of(modules: list[nn.Module], evidence: Evidence) -> list[Tensor]:
@@ -81,7 +106,7 @@ def _storages_of(weight: Tensor) -> Iterator[Tensor]:
         return
 
     yield weight
-    state = weight.__dict__.get("quant_state")
+    state = vars(weight).get("quant_state") if class_name(type(weight)) == _FOUR_BITS else None
     while state is not None:  # of bitsandbytes, whose scales may be quantized too
         yield from (value for value in vars(state).values() if type(value) is Tensor)
         state = state.state2
@@ -103,7 +128,7 @@ def _adapters(state: State) -> Hashable:
         own = module.__dict__
         if "_active_adapter" in own:
             found += *module.active_adapters, own["_disable_adapters"], *own["merged_adapters"]  # type: ignore[misc]
-            found += own.get("cast_input_dtype_enabled"), *own.get("scaling", {}).items()
+            found += own.get("cast_input_dtype_enabled"), *own["scaling"].items()
     return tuple(found)
 
 
@@ -167,25 +192,19 @@ def refuse_model(state: State, device: torch.device) -> Refusal | None:
         return Refusal("an adapter is a variant of LoRA, such as DoRA")
     if any(tensor.device != device for tensor in state.tensors):
         return Refusal("the model is on several devices")
-    for tensor in state.tensors:
-        if type(tensor) not in _PLAIN and (tensor.requires_grad or "quant_state" not in vars(tensor)):
-            return Refusal(f"a weight is a {type(tensor).__name__}")
     return next(filter(None, map(_refuse_module, state.modules[1:])), None)
 
 
 def _refuse_module(module: nn.Module) -> Refusal | None:
-    name = class_name(original_class(module))
-    is_usual = name.startswith(("transformers.", "torch.nn.modules.")) and not isinstance(module, BaseTunerLayer)
-    if not (is_usual or name in _KNOWN_CLASSES):
-        return Refusal(f"the model has a layer of type {name}")
-
     for hook in provenance.hooks_of(module):
         hook_name = getattr(hook, "__qualname__", type(hook).__name__)
         if not any(known in hook_name for known in _KNOWN_HOOKS):
             return Refusal(f"a {type(module).__name__} has a hook ({hook_name})")
 
     own = vars(module)
-    if name in _KNOWN_CLASSES and not all(isinstance(each, int | float) for each in own.get("scaling", {}).values()):
+    if isinstance(module, BaseTunerLayer) and not all(
+        isinstance(each, int | float) for each in own["scaling"].values()
+    ):
         return Refusal("an adapter's scaling is not a number")
     if own.get("gradient_checkpointing") and not _is_plain_checkpoint(own.get(_CHECKPOINT)):
         return Refusal("gradient checkpointing offloads its tensors, or has a function of its own")
