@@ -63,7 +63,6 @@ def read_state(modules: list[nn.Module], evidence: Evidence, inputs: Inputs) -> 
     return state._replace(key=tuple([read(state) for read in PARTS.values()]))
 
 
-@functools.cache
 def _refuse_class(cls: type[nn.Module]) -> Refusal | None:
     name = class_name(cls)  # which an accelerated class shares with its original
     is_usual = name.startswith(("transformers.", "torch.nn.modules."))
