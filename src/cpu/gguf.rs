@@ -63,7 +63,7 @@ impl Format {
     }
 
     /// Fills each slice with the values from its index on.
-    pub(super) fn decode<'a>(
+    pub(crate) fn decode<'a>(
         self,
         blocks: &[u8],
         runs: impl Iterator<Item = (usize, &'a mut [f32])>,

@@ -1,6 +1,7 @@
 //! Runs the CUDA launch code of `src/cuda/` on the host executor, with the same parameters, grids and scratch memory as on a
 //! GPU. Results for the cases of `tests/support/cases.py` are compared with an fp64 CPU reference.
 
+mod blocks;
 mod decoder;
 
 #[cfg(feature = "cuda")]
@@ -1521,6 +1522,7 @@ fn ptx_of_every_kernel_matches_the_reference() {
         messages_on(machine);
         sparse_messages_on(machine);
         decoder::decoder_on(machine);
+        blocks::blocks_on(machine);
     }
     let parts: [fn(); 8] = [
         layers::<f64, f64>,

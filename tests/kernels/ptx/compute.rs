@@ -115,7 +115,7 @@ type Function = fn([u64; 4]) -> u64;
 fn comparison(how: &str, kind: &str) -> Option<Function> {
     let ordered: Option<Function> = match kind {
         "s16" => compare!(how, |v| v as i16),
-        "b16" => compare!(how, |v| v as u16),
+        "u16" | "b16" => compare!(how, |v| v as u16),
         "s32" => compare!(how, |v| v as i32),
         "u32" | "b32" => compare!(how, |v| v as u32),
         "s64" => compare!(how, |v| v as i64),
@@ -154,6 +154,7 @@ pub fn function(name: &str) -> Option<Function> {
         "mul.lo.s32" => |v| of_i((v[0] as i32).wrapping_mul(v[1] as i32)),
         "mul.lo.s64" => |v| v[0].wrapping_mul(v[1]),
         "mul.wide.s32" => |v| (i64::from(v[0] as i32) * i64::from(v[1] as i32)) as u64,
+        "mul.wide.u16" => |v| u64::from(v[0] as u16) * u64::from(v[1] as u16),
         "mul.wide.u32" => |v| u64::from(v[0] as u32) * u64::from(v[1] as u32),
         "mad.lo.s32" => |v| {
             of_i(
@@ -166,6 +167,7 @@ pub fn function(name: &str) -> Option<Function> {
         "mad.wide.u32" => |v| (u64::from(v[0] as u32) * u64::from(v[1] as u32)).wrapping_add(v[2]),
         "div.s32" => |v| of_i(v[0] as i32 / v[1] as i32),
         "div.u32" => |v| u64::from(v[0] as u32 / v[1] as u32),
+        "rem.s32" => |v| of_i(v[0] as i32 % v[1] as i32),
         "div.s64" => |v| (v[0] as i64 / v[1] as i64) as u64,
         "div.u64" => |v| v[0] / v[1],
         "neg.s32" => |v| of_i((v[0] as i32).wrapping_neg()),
