@@ -171,13 +171,32 @@ def test_each_part_of_the_key_is_tested():
     assert {part for part, *_ in CHANGES.values()} | CALLS.keys() == state.PARTS.keys()
 
 
-def test_changes_between_the_passes_are_errors():
-    model = Pair(Step(fields=SMALL)).captured().model
+def differentiate_twice(model):
+    gradients = torch.autograd.grad(loss_of(model, chat_batch(7)), trained(model), create_graph=True)
+    return torch.autograd.grad(gradients[0].square().sum(), trained(model))
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("remedy", ["eager attention", "graphs=False"])
+def test_a_second_derivative_is_an_error_whose_remedies_work(remedy):
+    lora = dict(target_modules=["up_proj"]) if remedy == "graphs=False" else {}
+    model = Pair(Step(fields=SMALL, lora=lora, options=dict(packing=True))).captured().model
     loss = loss_of(model, chat_batch(7))
     gradients = torch.autograd.grad(loss, trained(model), create_graph=True)
-    with pytest.raises(RuntimeError, match="no second derivative; pass graphs=False"):
+    with pytest.raises(RuntimeError, match="no second derivative"):
         gradients[0].square().sum().backward()
 
+    if remedy == "graphs=False":
+        use_backend(model, graphs=False)
+    else:
+        model.set_attn_implementation("eager")
+    found = differentiate_twice(model)
+    use_backend(model, "peft")
+    assert worst_error(found, differentiate_twice(model)) < 0.1
+
+
+def test_changes_between_the_passes_are_errors():
+    model = Pair(Step(fields=SMALL)).captured().model
     first, second = loss_of(model, chat_batch(7)), loss_of(model, chat_batch(8))
     replace_weight(model)
     with pytest.raises(RuntimeError, match="a weight was moved or replaced"):
@@ -270,6 +289,30 @@ def test_a_model_that_two_threads_train_is_not_captured():
     with ThreadPoolExecutor(1) as thread:
         thread.submit(loss_of, pair.model, chat_batch(7)).result()
         assert_stays_eager(pair, "several threads")
+
+
+def test_a_model_that_draws_on_the_host_stays_eager(monkeypatch):
+    layer_norm = torch.nn.functional.layer_norm
+
+    def drawing(*args, **kwargs):
+        torch.rand([])  # as LayerDrop does
+        return layer_norm(*args, **kwargs)
+
+    monkeypatch.setattr(state.provenance, "foreign_origin", lambda function: None)
+    monkeypatch.setattr(torch.nn.functional, "layer_norm", drawing)
+    assert_stays_eager(Pair(Step("phi", fields=SMALL)), "draws random numbers on the host")
+
+
+def test_a_draw_of_another_thread_during_a_capture_is_kept(monkeypatch):
+    eager_pass, drawn = capture._eager_pass, []
+
+    def beside_another_thread(*args):
+        drawn.append(torch.rand(4))
+        return eager_pass(*args)
+
+    monkeypatch.setattr(capture, "_eager_pass", beside_another_thread)
+    Pair(Step(fields=SMALL)).captured()
+    assert not drawn[0].equal(torch.rand(4))
 
 
 def test_an_interrupted_capture_leaves_the_model_as_it_was(monkeypatch):

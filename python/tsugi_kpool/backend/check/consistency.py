@@ -10,11 +10,10 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import set_checkpoint_early_stop
 
+from ..core.plan import CHECKPOINT
 from .setups import with_values
 from .steps import Gradients, Runner, Step, norm, subtract
 
-#: The attribute through which the layers of transformers and diffusers checkpoint.
-_CHECKPOINT = "_gradient_checkpointing_func"
 #: About how many elements of a checkpointed output are kept for the comparison.
 _SAMPLED = 2**12
 Function = Callable[..., object]
@@ -42,11 +41,11 @@ def watching_recomputation(runner: Runner) -> Iterator[list[float]]:
 
         return original(watched, *args, **kwargs)
 
-    layers = [vars(module) for module in runner.model.modules() if callable(vars(module).get(_CHECKPOINT))]
+    layers = [vars(module) for module in runner.model.modules() if callable(vars(module).get(CHECKPOINT))]
     with contextlib.ExitStack() as stack, set_checkpoint_early_stop(False):
         for layer in layers:
-            stack.callback(layer.__setitem__, _CHECKPOINT, layer[_CHECKPOINT])
-            layer[_CHECKPOINT] = functools.partial(checkpoint, layer[_CHECKPOINT])
+            stack.callback(layer.__setitem__, CHECKPOINT, layer[CHECKPOINT])
+            layer[CHECKPOINT] = functools.partial(checkpoint, layer[CHECKPOINT])
         yield differences
 
 

@@ -56,6 +56,8 @@ FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 DTYPES = Refusal("the active adapters differ in dtype")
 #: Not a fallback: backend/lora/adapters.py reads the layer instead.
 UNCOMMON = Refusal("an adapter that needs a closer look")
+#: The attribute through which the layers of transformers and diffusers checkpoint.
+CHECKPOINT = "_gradient_checkpointing_func"
 _TRACE = Refusal("inside torch.jit tracing or torch.export")
 
 ADAPTER_DTYPES = {

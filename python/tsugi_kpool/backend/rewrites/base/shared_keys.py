@@ -10,8 +10,9 @@ from collections.abc import Callable
 import torch
 from torch import nn
 
+from ...core.plan import CHECKPOINT
+
 Function = Callable[..., object]
-_CHECKPOINT = "_gradient_checkpointing_func"
 #: The modules whose checkpointing functions take ``use_reentrant``.
 _LIBRARIES = ("torch.utils.checkpoint", "transformers.modeling_utils")
 
@@ -26,7 +27,7 @@ def avoid_reentrant_checkpointing(backbone: nn.Module) -> None:
         return
 
     for module in backbone.modules():
-        checkpoint = vars(module).get(_CHECKPOINT)
+        checkpoint = vars(module).get(CHECKPOINT)
         if checkpoint is not None and not _is_safe(checkpoint):
             _replace(module, checkpoint)
 
@@ -41,9 +42,9 @@ def _is_safe(checkpoint: Function) -> bool:
 def _replace(module: nn.Module, checkpoint: Function) -> None:
     function = checkpoint.func if isinstance(checkpoint, functools.partial) else checkpoint
     if getattr(function, "__module__", None) in _LIBRARIES:
-        vars(module)[_CHECKPOINT] = functools.partial(checkpoint, use_reentrant=False)
+        vars(module)[CHECKPOINT] = functools.partial(checkpoint, use_reentrant=False)
     else:
-        vars(module)[_CHECKPOINT] = functools.partial(_checked, checkpoint)
+        vars(module)[CHECKPOINT] = functools.partial(_checked, checkpoint)
 
 
 def _checked(checkpoint: Function, layer: Function, /, *args: object, **kwargs: object) -> object:

@@ -40,14 +40,19 @@ class Pool:
         self.holder: object = None
         self._shared: dict[tuple[object, ...], Tensor] = {}
 
-    def buffer_like(self, name: int | str, tensor: Tensor) -> Tensor:
-        """Graphs get the same memory for the same name, if their sizes are within a factor of two."""
-        capacity = 1 << (tensor.numel() - 1).bit_length() if name == "hidden" else tensor.numel()
-        key = name, capacity, tensor.dtype
+    def for_hidden(self, hidden: Tensor) -> Tensor:
+        """Graphs get the same memory if their sizes are within a factor of two."""
+        return self._buffer(None, 1 << (hidden.numel() - 1).bit_length(), hidden)
+
+    def for_gradient(self, index: int, gradient: Tensor) -> Tensor:
+        return self._buffer(index, gradient.numel(), gradient)
+
+    def _buffer(self, index: int | None, capacity: int, like: Tensor) -> Tensor:
+        key = index, capacity, like.dtype
         if key not in self._shared:
-            self._shared[key] = tensor.new_empty(capacity)
+            self._shared[key] = like.new_empty(capacity)
             self.nbytes += self._shared[key].nbytes
-        return self._shared[key][: tensor.numel()].view(tensor.shape)
+        return self._shared[key][: like.numel()].view(like.shape)
 
 
 @dataclass
@@ -112,8 +117,8 @@ def capture(forward: Forward, state: State, row: Row, layout: Layout, size: Size
         hidden, grad, gradients = _eager_pass(forward, state, row, FilledLayout.of_batch(layout, size))
 
     graphs = torch.cuda.CUDAGraph(), torch.cuda.CUDAGraph()
-    buffers = Row(*map(torch.clone, row)), pool.buffer_like("hidden", hidden)
-    results = [pool.buffer_like(index, gradient) for index, gradient in gradients.items()]
+    buffers = Row(*map(torch.clone, row)), pool.for_hidden(hidden)
+    results = [pool.for_gradient(index, gradient) for index, gradient in gradients.items()]
     graph = Graph(size, pool, *graphs, *buffers, [*gradients], results)
     _record(graph, forward, state)
 
@@ -129,7 +134,6 @@ def capture(forward: Forward, state: State, row: Row, layout: Layout, size: Size
 
 def _eager_pass(forward: Forward, state: State, row: Row, layout: Layout) -> tuple[Tensor, Tensor, dict[int, Tensor]]:
     """Return the hidden states, a gradient for them, and the resulting gradients by their parameters' indexes."""
-    host_state = torch.get_rng_state()
     with _on_aliases(state) as aliases, _counting_apart(state):
         hidden = forward(row, layout)
         if not hidden.requires_grad:
@@ -139,9 +143,6 @@ def _eager_pass(forward: Forward, state: State, row: Row, layout: Layout) -> tup
         grad = hidden.detach().flip(-1).sign() / 256
         _backward(hidden, grad)
 
-    if not torch.equal(host_state, torch.get_rng_state()):
-        torch.set_rng_state(host_state)
-        raise Mismatch("the model draws random numbers on the host")
     return hidden.detach(), grad, {index: each.grad for index, each in aliases.items() if each.grad is not None}
 
 

@@ -47,6 +47,10 @@ NEW_SIZE = Refusal("the size of the batch has not recurred yet")
 GPU_IS_BUSY = Refusal("the GPU does not wait for the host")
 NO_MEMORY = Refusal("too little memory is spare")
 TOO_MANY = Refusal(f"the model has {MOST_GRAPHS} graphs")
+_NO_SECOND_DERIVATIVE = (
+    b"use_backend: a CUDA graph has no second derivative, and neither has torch's fused attention. Load the model with "
+    b'attn_implementation="eager". If the second derivative does not pass through attention, graphs=False suffices.'
+)
 
 
 def decline(backbone: nn.Module, inputs: Inputs, layout: Layout) -> Refusal | None:
@@ -97,6 +101,8 @@ class Graphs:
         self._refusals: dict[Hashable, Refusal] = {}
         #: The hashes of the states and sizes that have occurred.
         self._seen: set[int] = set()
+        #: The hashes of the states in which an eager pass has left the host's generator alone.
+        self._without_draws: set[int] = set()
         self._passes = 0
         self._threads: set[int] = set()
         self._output_class: type[ModelOutput] = ModelOutput
@@ -128,7 +134,7 @@ class Graphs:
         for calls, added in graph.counts:
             calls.add(added)
 
-        call = _Call(graph, Row.of(inputs, layout, graph.size), len(layout.kept), state.tensors, self.lock)
+        call = _Call(graph, Row.of(inputs, layout, graph.size), len(layout.kept), state, self.lock)
         hidden = _replay(call, *[state.tensors[index] for index in graph.trained])
         return self._output_class(last_hidden_state=layout.unpack(hidden))
 
@@ -155,8 +161,11 @@ class Graphs:
         if sighting not in self._seen or size.tokens > self._most_waiting:
             if len(self._seen) >= _STALE_AFTER:  # as when a scaling changes with each step
                 self._seen.clear()
+                self._without_draws.clear()
             self._seen.add(sighting)
             return NEW_SIZE
+        if hash(state.key) not in self._without_draws:
+            return Refusal("the pass draws random numbers on the host")
 
         if len(self._all()) >= MOST_GRAPHS:
             self._drop_stale()
@@ -201,6 +210,14 @@ class Graphs:
         output = packed_row.on_row(functools.partial(original_class(backbone).forward, backbone), inputs, layout)
         self._output_class = type(output)
         return output.last_hidden_state
+
+    @contextlib.contextmanager
+    def watching_draws(self, state: State | Refusal) -> Iterator[None]:
+        """A replay would not repeat a draw on the host. One of another thread only delays the capture."""
+        before = torch.get_rng_state()
+        yield
+        if isinstance(state, State) and torch.equal(before, torch.get_rng_state()):
+            self._without_draws.add(hash(state.key))
 
     @contextlib.contextmanager
     def timing(self, layout: Layout) -> Iterator[None]:
@@ -263,7 +280,7 @@ def run(
             return output, None
 
         graphs.make_room()
-        with graphs.timing(layout):
+        with graphs.watching_draws(state), graphs.timing(layout):
             return eagerly(), output
 
 
@@ -291,8 +308,7 @@ class _Call(NamedTuple):
     row: Row
     #: Without the fillers.
     tokens: int
-    #: All that the graph reads of the model.
-    weights: list[Tensor]
+    state: State
     lock: threading.RLock
 
 
@@ -300,7 +316,6 @@ class _Context(FunctionCtx):
     saved_tensors: tuple[Tensor, ...]
     call: _Call
     rng_state: Tensor
-    addresses: tuple[int, ...]
     #: Stands for this pass in the pool, which must not keep its tensors alive.
     token: object
 
@@ -309,16 +324,16 @@ class _Replay(torch.autograd.Function):
     @staticmethod
     def forward(ctx: _Context, call: _Call, *parameters: Tensor) -> Tensor:
         ctx.save_for_backward(*parameters)
-        ctx.call, ctx.token, ctx.addresses = call, object(), addresses_of(call.weights)
+        ctx.call, ctx.token = call, object()
         ctx.rng_state = torch.cuda.get_rng_state(call.graph.pool.device)
         call.graph.replay_forward(call.row, ctx.token)
         return call.graph.hidden[:, : call.tokens].clone()
 
     @staticmethod
     def backward(ctx: _Context, grad: Tensor) -> tuple[Tensor | None, ...]:
-        graph, row, _, weights, lock = ctx.call
+        graph, row, _, state, lock = ctx.call
         parameters = ctx.saved_tensors  # torch raises here if one has changed in place
-        if addresses_of(weights) != ctx.addresses:
+        if addresses_of(state.tensors) != state.addresses:
             raise RuntimeError("use_backend: a weight was moved or replaced between a forward and its backward pass")
 
         with lock, torch.no_grad():
@@ -330,8 +345,7 @@ class _Replay(torch.autograd.Function):
             gradients = torch._foreach_mul(graph.gradients, 1)  # which copies them in few launches
 
         if torch.is_grad_enabled():
-            message = b"use_backend: a CUDA graph has no second derivative; pass graphs=False"
-            failing = torch._C._functions.DelayedError(message, len(parameters))
+            failing = torch._C._functions.DelayedError(_NO_SECOND_DERIVATIVE, len(parameters))
             gradients = failing(*(each.requires_grad_() for each in gradients))
         return None, *gradients
 

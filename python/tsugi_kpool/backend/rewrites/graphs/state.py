@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from ...core.calls import CALLS
-from ...core.plan import class_name
+from ...core.plan import CHECKPOINT, class_name
 from ...core.refusal import Refusal
 from ...frozen.stored_weight import is_stored
 from ..base.arguments import Inputs
@@ -32,7 +32,6 @@ _KNOWN_CLASSES = (
 )
 #: The hooks of transformers that do nothing on the host which a later step would need.
 _KNOWN_HOOKS = ("make_inputs_require_grad", "output_capturing_hook")
-_CHECKPOINT = "_gradient_checkpointing_func"
 _FOUR_BITS = "bitsandbytes.nn.modules.Params4bit"
 _PLAIN = (Tensor, nn.Parameter)
 
@@ -48,6 +47,7 @@ class State(NamedTuple):
     #: The backbone comes first.
     modules: list[nn.Module]
     tensors: list[Tensor]
+    addresses: tuple[int, ...]
 
 
 def read_state(modules: list[nn.Module], evidence: Evidence, inputs: Inputs) -> State | Refusal:
@@ -59,7 +59,7 @@ def read_state(modules: list[nn.Module], evidence: Evidence, inputs: Inputs) -> 
         return reason
 
     options = {name: value for name, value in inputs.items() if isinstance(value, int | str) and name not in UNUSED}
-    state = State(None, evidence, options, modules, tensors)
+    state = State(None, evidence, options, modules, tensors, addresses_of(tensors))
     return state._replace(key=tuple([read(state) for read in PARTS.values()]))
 
 
@@ -136,9 +136,9 @@ def _layers(state: State) -> Hashable:
     found: list[object] = []
     for module in state.modules[1:]:
         own = module.__dict__
-        if CALLS in own or _CHECKPOINT in own or "compute_dtype" in own:
+        if CALLS in own or CHECKPOINT in own or "compute_dtype" in own:
             calls = own.get(CALLS)
-            found += calls, calls and calls.strict, own.get(_CHECKPOINT), own.get("compute_dtype")
+            found += calls, calls and calls.strict, own.get(CHECKPOINT), own.get("compute_dtype")
     return tuple(found)
 
 
@@ -172,7 +172,7 @@ def _backends(state: State) -> Hashable:
 PARTS: dict[str, Callable[[State], Hashable]] = {
     "survey": lambda state: state.evidence,
     "options": lambda state: tuple(state.options.items()),
-    "addresses": lambda state: addresses_of(state.tensors),
+    "addresses": lambda state: state.addresses,
     "forms": _forms,
     "adapters": _adapters,
     "layers": _layers,
@@ -188,7 +188,7 @@ def refuse_model(state: State, device: torch.device) -> Refusal | None:
     if reason := state.evidence.first_foreign(*SHARED_CODE):
         return reason
     if state.evidence.survey.variants:
-        return Refusal("an adapter is a variant of LoRA, such as DoRA")
+        return Refusal("an adapter is a variant of LoRA")
     if any(tensor.device != device for tensor in state.tensors):
         return Refusal("the model is on several devices")
     return next(filter(None, map(_refuse_module, state.modules[1:])), None)
@@ -205,7 +205,7 @@ def _refuse_module(module: nn.Module) -> Refusal | None:
         isinstance(each, int | float) for each in own["scaling"].values()
     ):
         return Refusal("an adapter's scaling is not a number")
-    if own.get("gradient_checkpointing") and not _is_plain_checkpoint(own.get(_CHECKPOINT)):
+    if own.get("gradient_checkpointing") and not _is_plain_checkpoint(own.get(CHECKPOINT)):
         return Refusal("gradient checkpointing offloads its tensors, or has a function of its own")
     return None
 
