@@ -71,7 +71,7 @@ fn block_sizes(sources: &[PathBuf]) {
 /// The kernels are compiled to PTX for the first architecture and assembled for each. The PTX is also embedded, for newer GPUs.
 const ARCHITECTURES: [&str; 2] = ["80", "90"];
 
-/// The kernels other than LoRA's need no tensor cores, so they are also compiled for this architecture, a T4's.
+/// The kernels that need no tensor cores are also compiled for this architecture, a T4's.
 const OLDEST: &str = "75";
 
 /// Lists extra architectures to assemble for, e.g. "100 120" for the wheel. On any other GPU, the driver JIT-compiles the PTX
@@ -158,7 +158,7 @@ impl Tools {
 /// Returns the architectures for which a file of `kernels/` is compiled to PTX.
 fn ptx_architectures(file: &Path) -> &'static [&'static str] {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    if name.starts_with("lora_") {
+    if name.starts_with("lora_") || name == "int8_matmul.cu" {
         &[ARCHITECTURES[0]]
     } else {
         &[OLDEST, ARCHITECTURES[0]]
@@ -384,6 +384,7 @@ fn bridge() {
         "src/bridge/decode.rs",
         "src/bridge/experts.rs",
         "src/bridge/head.rs",
+        "src/bridge/int8.rs",
         "src/bridge/layers.rs",
         "src/bridge/lora.rs",
         "src/bridge/recurrence.rs",

@@ -9,6 +9,7 @@
 #include "tsugi-kpool/src/bridge/decode.rs.h"
 #include "tsugi-kpool/src/bridge/experts.rs.h"
 #include "tsugi-kpool/src/bridge/head.rs.h"
+#include "tsugi-kpool/src/bridge/int8.rs.h"
 #include "tsugi-kpool/src/bridge/layers.rs.h"
 #include "tsugi-kpool/src/bridge/lora.rs.h"
 #include "tsugi-kpool/src/bridge/recurrence.rs.h"
@@ -198,6 +199,22 @@ std::tuple<Torch, Torch> _quantize_4bit(Torch values, Floats table, int64_t bloc
       BORROW(values), BORROW(blocks), {borrow(codes), zero, borrow(table), borrow(step), borrow(offset)});
 }
 
+[[maybe_unused]] void _int8_operand_(
+    Torch rounded, Torch largest, List stored, bool transposed, Maybe column_scales, bool divides, Integers codes,
+    int64_t zero, Floats table, Integers step, Integers offset) {
+  bridge::int8_operand_(
+      BORROW(rounded), BORROW(largest), {BORROW_ALL(stored), transposed, BORROW_ALL(column_scales), divides},
+      {borrow(codes), zero, borrow(table), borrow(step), borrow(offset)});
+}
+
+[[maybe_unused]] void _int8_matmul_(Torch out, Torch x, Torch w, Torch x_largest, Torch w_largest, int64_t tile) {
+  bridge::int8_matmul_({BORROW(out), BORROW(x_largest), BORROW(w_largest)}, BORROW(x), BORROW(w), tile);
+}
+
+[[maybe_unused]] void _int8_scale_(Torch out, Torch sums, Torch x_largest, Torch w_largest) {
+  bridge::int8_scale_({BORROW(out), BORROW(x_largest), BORROW(w_largest)}, BORROW(sums));
+}
+
 Torch _head_backward(Torch grad, Maybe weight, MaybeList quantized, Integers sizes) {
   return bridge::head_backward(BORROW(grad), {BORROW_ALL(weight), BORROW_ALL(quantized), borrow(sizes)})->torch();
 }
@@ -235,6 +252,9 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_head_loss(Tensor hidden, Tensor? weight, Tensor? bias, Tensor targets, float scale, Tensor[]? quantized=None, int[] sizes=[]) -> (Tensor, Tensor)");
   m.def("_quantize_4bit(Tensor values, float[] table, int block_size) -> (Tensor, Tensor)");
   m.def("_decode_blocks_(Tensor(a!) values, Tensor blocks, int[] codes, int zero, float[] table, int[] step, int[] offset) -> ()");
+  m.def("_int8_operand_(Tensor(a!) rounded, Tensor(b!) largest, Tensor[] stored, bool transposed, Tensor? column_scales, bool divides, int[] codes, int zero, float[] table, int[] step, int[] offset) -> ()");
+  m.def("_int8_matmul_(Tensor(a!) out, Tensor x, Tensor w, Tensor x_largest, Tensor w_largest, int tile) -> ()");
+  m.def("_int8_scale_(Tensor(a!) out, Tensor sums, Tensor x_largest, Tensor w_largest) -> ()");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
 
@@ -273,6 +293,9 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
 #ifdef TSUGI_CUDA
 STABLE_TORCH_LIBRARY_IMPL(tsugi, CUDA, m) {
   TSUGI_OP(m, _decode_blocks_);
+  TSUGI_OP(m, _int8_operand_);
+  TSUGI_OP(m, _int8_matmul_);
+  TSUGI_OP(m, _int8_scale_);
   implement_on_every_device(m);
 }
 #endif

@@ -4,6 +4,7 @@
 //   m16n8k16, 16-bit: a[0] = A[g][2t,2t+1]  a[1] = A[g+8][2t,2t+1]  a[2] = A[g][2t+8,2t+9]  a[3] = A[g+8][2t+8,2t+9]
 //                     b[0] = B[2t,2t+1][g]  b[1] = B[2t+8,2t+9][g]
 //   m16n8k8, tf32:    a[0] = A[g][t]  a[1] = A[g+8][t]  a[2] = A[g][t+4]  a[3] = A[g+8][t+4]   b[0] = B[t][g]  b[1] = B[t+4][g]
+//   m16n8k32, int8:   as m16n8k16, with two elements in place of each
 //   m8n8k4, fp64:     a = A[g][t]  b = B[t][g]  c[0,1] = C[g][2t,2t+1]
 //   C of m16n8:       c[0,1] = C[g][2t,2t+1]  c[2,3] = C[g+8][2t,2t+1]
 #pragma once
@@ -177,6 +178,15 @@ TSUGI_DEVICE uint32_t high_halves(uint32_t a, uint32_t b) {
 #endif
 }
 
+// Packs the lowest byte of each argument into a word, the first one lowest.
+TSUGI_DEVICE uint32_t low_bytes(uint32_t a, uint32_t b, uint32_t c, uint32_t d) {
+#ifdef __CUDACC__
+  return __byte_perm(__byte_perm(a, b, 0x40), __byte_perm(c, d, 0x40), 0x5410);
+#else
+  return (a & 0xff) | (b & 0xff) << 8 | (c & 0xff) << 16 | d << 24;
+#endif
+}
+
 TSUGI_DEVICE int leading_zeros(uint32_t v) {
 #ifdef __CUDACC__
   return __clz(static_cast<int>(v));
@@ -322,6 +332,21 @@ inline void mma_f64(MmaArgs<double>** lanes, unsigned) {
   }
 }
 
+inline void mma_int8(MmaArgs<int>** lanes, unsigned) {
+  int8_t a[16][32], b[8][32];
+  for (int lane = 0; lane < 32; ++lane) {
+    const int g = lane / 4, t = lane % 4;
+    for (int i = 0; i < 4; ++i) memcpy(&a[g + 8 * (i & 1)][4 * t + 16 * (i >> 1)], &lanes[lane]->a[i], 4);
+    for (int i = 0; i < 2; ++i) memcpy(&b[g][4 * t + 16 * i], &lanes[lane]->b[i], 4);
+  }
+  for (int lane = 0; lane < 32; ++lane) {
+    const int g = lane / 4, t = lane % 4;
+    for (int i = 0; i < 4; ++i) {
+      for (int k = 0; k < 32; ++k) lanes[lane]->c[i] += a[g + 8 * (i >> 1)][k] * b[2 * t + (i & 1)][k];
+    }
+  }
+}
+
 struct LdmatrixArgs {
   uint32_t* r;
   const void* row;
@@ -373,6 +398,17 @@ TSUGI_DEVICE void mma_m16n8k8_tf32(float (&c)[4], const uint32_t (&a)[4], const 
 #else
   host::MmaArgs<float> args{c, a, b, 0, 0};
   simt::collective<host::MmaArgs<float>>(~0u, "mma.tf32", SIMT_SITE, &args, &host::mma_tf32);
+#endif
+}
+
+TSUGI_DEVICE void mma_m16n8k32_int8(int (&c)[4], const uint32_t (&a)[4], const uint32_t (&b)[2]) {
+#ifdef __CUDACC__
+  asm volatile("mma.sync.aligned.m16n8k32.row.col.s32.s8.s8.s32 {%0,%1,%2,%3}, {%4,%5,%6,%7}, {%8,%9}, {%0,%1,%2,%3};"
+      : "+r"(c[0]), "+r"(c[1]), "+r"(c[2]), "+r"(c[3])
+      : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "r"(b[0]), "r"(b[1]));
+#else
+  host::MmaArgs<int> args{c, a, b, 0, 0};
+  simt::collective<host::MmaArgs<int>>(~0u, "mma.s8", SIMT_SITE, &args, &host::mma_int8);
 #endif
 }
 

@@ -540,6 +540,13 @@ inline T atomic_add(T* at, T v) {
   return old;
 }
 
+template <class T>
+inline T atomic_max(T* at, T v) {
+  T old = *at;
+  *at = old > v ? old : v;
+  return old;
+}
+
 }  // namespace simt
 
 #define SIMT_SITE (::simt::Site{__FILE__, __LINE__})
@@ -550,6 +557,7 @@ inline T atomic_add(T* at, T v) {
 #define __shfl_down_sync(mask, v, d) ::simt::shuffle(mask, v, ::simt::lane_id() + (d), "__shfl_down_sync", SIMT_SITE)
 #define __ballot_sync(mask, p) ::simt::ballot(mask, (p), "__ballot_sync", SIMT_SITE)
 #define atomicAdd(at, v) ::simt::atomic_add(at, v)
+#define atomicMax(at, v) ::simt::atomic_max(at, v)
 
 #define SHARED_ARRAY(T, name, n) T* name = ::simt::static_shared<T, (n), __COUNTER__>()
 #define DYNAMIC_SHARED(name) unsigned char* name = ::simt::exec.dynamic_shared

@@ -6,11 +6,14 @@ float32. "kept" is the run's fall in held-out loss divided by that of float32, a
 "screened" is "backward" with ``logits=False``, and "trainer" is "auto" with it, which is what ``use_backend(model)`` does under ``Trainer``.
 The task "preference" is DPO between a passage and a copy in which one late token is replaced.
 In the task "recall", a passage states a code in its first quarter, and only the code is trained when it is asked for at the end.
+With ``--device cuda``, this package runs on a GPU, with int8 in every layer whatever its size. On the stand-in
+(``python -m support.stand_in 80 -m benches precision ...``), torch computes the arithmetic of the GPU's int8 kernels.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import random
 import statistics
 import time
@@ -26,11 +29,14 @@ from torch import Tensor
 
 from benches import measure
 from benches.steps import small_model
+from support import stand_in
+from support.stand_in import computing, int8_formulas
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.frozen import quantized
+from tsugi_kpool.backend.frozen import gpu_int8, quantized
 from tsugi_kpool.backend.frozen.precision import SETTINGS
 from tsugi_kpool.backend.rewrites.head import screening
 from tsugi_kpool.cli.workload import silence_transformers
+from tsugi_kpool.ops import int8_matmul
 
 ROWS, TOKENS = 1, 128
 #: One row in this many is held out, or more if that would be fewer than the second number.
@@ -43,13 +49,15 @@ REPLACED, BETA = -8, 0.1
 WITHOUT_LOGITS = {"screened": "backward", "trainer": "auto"}
 
 
-def load(options: argparse.Namespace, dtype: torch.dtype, seed: int) -> Any:
+def load(options: argparse.Namespace, dtype: torch.dtype, seed: int, device: str = "cpu") -> Any:
     auto: Any = transformers.AutoModelForCausalLM
     settings: dict[str, Any] = {}
     if options.nf4:
         nf4 = dict(bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype)
-        settings = dict(quantization_config=transformers.BitsAndBytesConfig(load_in_4bit=True, **nf4), device_map="cpu")
-    base = auto.from_pretrained(options.model, dtype=dtype, **settings)
+        settings = dict(
+            quantization_config=transformers.BitsAndBytesConfig(load_in_4bit=True, **nf4), device_map=device
+        )
+    base = auto.from_pretrained(options.model, dtype=dtype, **settings).to(device)
     base.config.use_cache = False
     for module in base.modules():
         if isinstance(module, torch.nn.Dropout):  # GPT-2's masks would differ between dtypes
@@ -136,7 +144,7 @@ def train(model: Any, rows: Tensor, options: argparse.Namespace) -> float:
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda i: min(20 * (i + 1) / steps, 1 - i / steps))
     start = time.process_time()
     for batch in rows.split(ROWS):
-        LOSSES[options.task](model, batch).backward()
+        LOSSES[options.task](model, batch.to(model.device)).backward()
         torch.nn.utils.clip_grad_norm_(parameters, 1.0)
         optimizer.step()
         optimizer.zero_grad()
@@ -161,6 +169,17 @@ def adapters_of(model: Any) -> dict[str, Tensor]:
     return {name: p.detach().clone() for name, p in model.named_parameters() if p.requires_grad}
 
 
+@contextlib.contextmanager
+def in_every_layer(device: str) -> Iterator[None]:
+    """A GPU would leave rows as short as these to 16 bits."""
+    with contextlib.ExitStack() as stack:
+        if device == "cuda":
+            stack.enter_context(mock.patch.object(gpu_int8, "method_for", lambda *_: int8_matmul.CUBLAS))
+        if device == "cuda" and stand_in.is_loaded():
+            stack.enter_context(int8_formulas.instead_of_kernels())
+        yield
+
+
 def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     training, reserved = split_text(options)
     for seed in range(options.seeds):
@@ -176,13 +195,14 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
         yield {"seed": seed, "run": "peft float32", **losses, "kept": 1.0, "step_s": seconds}
 
         for setting in options.int8:
-            model = load(options, getattr(torch, options.dtype), seed)
+            model = load(options, getattr(torch, options.dtype), seed, options.device)
             model.load_state_dict(initial, strict=False)
             int8 = WITHOUT_LOGITS.get(setting, setting)
             # A shared prefix would cancel before it is rounded.
-            report = use_backend(model, "tsugi", packing=False, logits=setting not in WITHOUT_LOGITS, int8=int8)
+            backend = "tsugi" if options.device == "cpu" else "auto"
+            report = use_backend(model, backend, packing=False, logits=setting not in WITHOUT_LOGITS, int8=int8)
             torch.set_float32_matmul_precision("medium" if options.dtype == "float32" else "highest")
-            with mock.patch.object(screening, "_MIN_ROWS", TOKENS - 1):
+            with mock.patch.object(screening, "_MIN_ROWS", TOKENS - 1), in_every_layer(options.device):
                 seconds = train(model, rows, options)
             torch.set_float32_matmul_precision("highest")
             exact.load_state_dict(adapters_of(model), strict=False)
@@ -206,6 +226,7 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("--task", choices=LOSSES, default="text", help="default: %(default)s")
     parser.add_argument("--nf4", action="store_true", help="quantize the base model, also for the float32 run")
     parser.add_argument("--dtype", choices=["bfloat16", "float32"], default="bfloat16", help="default: %(default)s")
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="default: %(default)s")
     parser.add_argument("--tokens", type=int, default=TOKENS, help="tokens in a row (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=300, help="steps per run (default: %(default)s)")
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
@@ -221,13 +242,15 @@ def main(arguments: list[str]) -> None:
     )
     parser.add_argument("--json", type=Path, help="output file for the results")
     options = parser.parse_args(arguments)
-    if not quantized.INT8_KERNELS.get(getattr(torch, options.dtype)):
+    if options.device == "cpu" and not quantized.INT8_KERNELS.get(getattr(torch, options.dtype)):
         parser.error(f"this CPU does not use the int8 GEMM for {options.dtype}; TSUGI_CPU_PRODUCT=own forces it")
+    if stand_in.is_loaded():
+        computing.start()
     silence_transformers()
     rows = measure.print_rows(runs(options))
     names = [f"int8 {setting}" for setting in options.int8]
     kept = {name: statistics.mean(row["kept"] for row in rows if row["run"] == name) for name in names}
     print("mean share of the fall in held-out loss:", ", ".join(f"{name} {share:.1%}" for name, share in kept.items()))
-    fields = "model", "task", "nf4", "dtype", "tokens", "steps", "lr", "held_out"
+    fields = "model", "task", "nf4", "dtype", "device", "tokens", "steps", "lr", "held_out"
     described = {name: getattr(options, name) for name in fields}
     measure.write(options.json, {**described, "kept": kept, "rows": rows})

@@ -7,7 +7,6 @@ use super::views::{
     has_whole_rows, optional, optional_view, out_rows, out_stack, quantized, row_views, with_last,
     with_rows,
 };
-use crate::cuda::decode_blocks;
 use crate::cuda::{self};
 use crate::error::Result;
 use crate::ops::arguments::Gradients;
@@ -120,15 +119,6 @@ mod ffi {
         exact_rows: &'a CxxVector<Tensor>,
     }
 
-    /// See [`crate::cuda::decode_blocks::Format`].
-    struct BlockFormat<'a> {
-        codes: &'a [i64],
-        zero: i64,
-        table: &'a [f64],
-        step: &'a [i64],
-        offset: &'a [i64],
-    }
-
     unsafe extern "C++" {
         include!("tsugi-kpool/cpp/torch.h");
 
@@ -137,8 +127,6 @@ mod ffi {
     }
 
     extern "Rust" {
-        fn decode_blocks_(values: &Tensor, blocks: &Tensor, format: &BlockFormat<'_>)
-        -> Result<()>;
         fn quantize_4bit(
             values: &Tensor,
             table: &[f64],
@@ -572,24 +560,5 @@ fn quantize_4bit(values: &Tensor, table: &[f64], block_size: i64) -> Result<Tens
 
         quantizer.run(codes.view_mut(op)?, scales.view_mut(op)?)?;
         Ok(torch::list([codes, scales]))
-    })
-}
-
-fn decode_blocks_(values: &Tensor, blocks: &Tensor, format: &ffi::BlockFormat<'_>) -> Result<()> {
-    let op = decode_blocks::OP;
-    guard(op, || {
-        let Some(device) = device(op, values)? else {
-            refuse!(op, "values is on the CPU; it must be on a CUDA device");
-        };
-        check_written(op, &[values], &[blocks])?;
-
-        let format = decode_blocks::Format {
-            codes: format.codes,
-            zero: format.zero,
-            table: format.table,
-            step: format.step,
-            offset: format.offset,
-        };
-        decode_blocks::run(&device, &blocks.view(op)?, &format, &values.view_mut(op)?)
     })
 }

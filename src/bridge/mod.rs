@@ -18,6 +18,7 @@ mod decode;
 mod device;
 mod experts;
 mod head;
+mod int8;
 mod layers;
 mod lora;
 mod recurrence;

@@ -26,6 +26,60 @@ pub struct Format<'a> {
     pub offset: &'a [i64],
 }
 
+impl Format<'_> {
+    /// Returns the kernels' description of contiguous `blocks`, which are [n, bytes] and have `size` values each.
+    pub(super) fn checked(
+        &self,
+        op: &'static str,
+        blocks: &TensorRef<'_>,
+        size: i64,
+    ) -> Result<BlockFormat> {
+        let bytes = match blocks.sizes() {
+            &[_, bytes @ 1..=256] if matches!(size, 32 | 64 | 128 | 256) => bytes,
+            sizes => refuse!(
+                op,
+                "blocks is {} with {size} values each; it must be [n, 1 to 256] with 32, 64, 128 or 256",
+                shape(sizes)
+            ),
+        };
+        let codes = checked_codes(op, self.codes, bytes, size)?;
+        if !(0..=128).contains(&self.zero) {
+            refuse!(op, "zero is {}; it must be from 0 to 128", self.zero);
+        }
+
+        let mut table = [0.0; DECODE_TABLE];
+        let (entries, width) = (self.table.len(), codes[0].width + codes[1].width);
+        if entries != 0 && (entries != DECODE_TABLE || width != 4) {
+            refuse!(
+                op,
+                "table has {entries} entries for codes of {width} bits; it must have none, or 16 for 4 bits"
+            );
+        }
+        for (entry, value) in table.iter_mut().zip(self.table) {
+            *entry = *value as f32;
+        }
+
+        // A part with a run of 1 is read in single bytes.
+        let starts = codes.iter().filter(|part| part.run > 1);
+        let places = starts.fold(blocks.data() as usize | bytes as usize, |all, part| {
+            all | part.start as usize
+        });
+        let alignment = [8, 2].into_iter().find(|each| places.is_multiple_of(*each));
+
+        Ok(BlockFormat {
+            bytes: bytes as i32,
+            size: size as i32,
+            alignment: alignment.unwrap_or(1) as i32,
+            zero: self.zero as i32,
+            has_table: (entries != 0).into(),
+            codes,
+            step: checked_factor(op, "step", self.step, bytes, size)?,
+            offset: checked_factor(op, "offset", self.offset, bytes, size)?,
+            table,
+        })
+    }
+}
+
 /// Writes the values of each row of `blocks` into that row of `values`. Both are contiguous.
 pub fn run(
     machine: &dyn Machine,
@@ -33,44 +87,12 @@ pub fn run(
     format: &Format<'_>,
     values: &TensorMut<'_>,
 ) -> Result<()> {
-    let (count, bytes, size) = checked_sizes(blocks, values.view())?;
-    let codes = checked_codes(format.codes, bytes, size)?;
-    let width = codes[0].width + codes[1].width;
-    if !(0..=128).contains(&format.zero) {
-        refuse!(OP, "zero is {}; it must be from 0 to 128", format.zero);
-    }
-    let mut table = [0.0; DECODE_TABLE];
-    let entries = format.table.len();
-    if entries != 0 && (entries != DECODE_TABLE || width != 4) {
-        refuse!(
-            OP,
-            "table has {entries} entries for codes of {width} bits; it must have none, or 16 for 4 bits"
-        );
-    }
-    for (entry, value) in table.iter_mut().zip(format.table) {
-        *entry = *value as f32;
-    }
-
-    // A part with a run of 1 is read in single bytes.
-    let starts = codes.iter().filter(|part| part.run > 1);
-    let places = starts.fold(blocks.data() as usize | bytes as usize, |all, part| {
-        all | part.start as usize
-    });
-    let alignment = [8, 2].into_iter().find(|each| places.is_multiple_of(*each));
-
+    let (count, size) = checked_sizes(blocks, values.view())?;
     let params = DecodeBlocksParams {
         blocks: blocks.data().cast(),
         values: values.view().data().cast_mut().cast(),
         count,
-        bytes: bytes as i32,
-        size: size as i32,
-        alignment: alignment.unwrap_or(1) as i32,
-        zero: format.zero as i32,
-        has_table: (entries != 0).into(),
-        codes,
-        step: checked_factor("step", format.step, bytes, size)?,
-        offset: checked_factor("offset", format.offset, bytes, size)?,
-        table,
+        format: format.checked(OP, blocks, size)?,
     };
     let kernel = format!("tsugi_decode_blocks_{}", name(OP, values.view().dtype())?);
     let per_block = 8 * DECODE_THREADS * DECODE_ROUNDS;
@@ -80,8 +102,8 @@ pub fn run(
     unsafe { launch(machine, OP, &kernel, grid, DECODE_THREADS, 0, &params) }
 }
 
-/// Returns the number of blocks, and the bytes and the values of each.
-fn checked_sizes(blocks: &TensorRef<'_>, values: &TensorRef<'_>) -> Result<(i64, i64, i64)> {
+/// Returns the number of blocks, and the values of each.
+fn checked_sizes(blocks: &TensorRef<'_>, values: &TensorRef<'_>) -> Result<(i64, i64)> {
     check_first(OP, "values", values, 1, "[n, size]")?;
     if blocks.dtype() != DType::U8 || blocks.device() != values.device() {
         let (dtype, found, wanted) = (blocks.dtype(), blocks.device(), values.device());
@@ -99,19 +121,17 @@ fn checked_sizes(blocks: &TensorRef<'_>, values: &TensorRef<'_>) -> Result<(i64,
     }
 
     match (blocks.sizes(), values.sizes()) {
-        (&[count, bytes @ 1..=256], &[rows, size @ (32 | 64 | 128 | 256)]) if rows == count => {
-            Ok((count, bytes, size))
-        }
+        (&[count, _], &[rows, size]) if rows == count => Ok((count, size)),
         (of_blocks, of_values) => refuse!(
             OP,
-            "blocks is {} and values is {}; they must be [n, 1 to 256] and [n, 32, 64, 128 or 256]",
+            "blocks is {} and values is {}; they must be [n, bytes] and [n, size]",
             shape(of_blocks),
             shape(of_values)
         ),
     }
 }
 
-fn checked_codes(codes: &[i64], bytes: i64, size: i64) -> Result<[CodeBits; 2]> {
+fn checked_codes(op: &'static str, codes: &[i64], bytes: i64, size: i64) -> Result<[CodeBits; 2]> {
     let is_inside = |&[start, run, width]: &[i64; 3]| {
         let is_whole = matches!(
             (run, width),
@@ -123,7 +143,7 @@ fn checked_codes(codes: &[i64], bytes: i64, size: i64) -> Result<[CodeBits; 2]> 
     let is_valid = rest.is_empty() && matches!(parts.len(), 1 | 2) && parts.iter().all(is_inside);
     if !is_valid || parts.iter().map(|[_, _, width]| width).sum::<i64>() > 8 {
         refuse!(
-            OP,
+            op,
             "codes is {codes:?}; it must place {size} codes of at most 8 bits inside {bytes} bytes"
         );
     }
@@ -136,7 +156,13 @@ fn checked_codes(codes: &[i64], bytes: i64, size: i64) -> Result<[CodeBits; 2]> 
     Ok(checked)
 }
 
-fn checked_factor(name: &str, factor: &[i64], bytes: i64, size: i64) -> Result<BlockFactor> {
+fn checked_factor(
+    op: &'static str,
+    name: &str,
+    factor: &[i64],
+    bytes: i64,
+    size: i64,
+) -> Result<BlockFactor> {
     let mut checked = BlockFactor::default();
     if factor.is_empty() {
         return Ok(checked);
@@ -154,7 +180,7 @@ fn checked_factor(name: &str, factor: &[i64], bytes: i64, size: i64) -> Result<B
         && fields.as_chunks::<3>().0.iter().all(is_inside);
     if !is_valid {
         refuse!(
-            OP,
+            op,
             "{name} is {factor:?}; it must place a float, and two fields for each group, inside {bytes} bytes"
         );
     }
@@ -168,7 +194,7 @@ fn checked_factor(name: &str, factor: &[i64], bytes: i64, size: i64) -> Result<B
     Ok(checked)
 }
 
-/// Mirrors the struct in `kernels/decode_blocks.cu`, as do the next two.
+/// Mirrors the struct in `kernels/blocks.cuh`, as do the next two.
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct CodeBits {
@@ -189,10 +215,8 @@ struct BlockFactor {
 }
 
 #[repr(C)]
-struct DecodeBlocksParams {
-    blocks: *const u8,
-    values: *mut c_void,
-    count: i64,
+#[derive(Default)]
+pub(super) struct BlockFormat {
     bytes: i32,
     size: i32,
     alignment: i32,
@@ -202,6 +226,15 @@ struct DecodeBlocksParams {
     step: BlockFactor,
     offset: BlockFactor,
     table: [f32; DECODE_TABLE],
+}
+
+/// Mirrors the struct in `kernels/decode_blocks.cu`.
+#[repr(C)]
+struct DecodeBlocksParams {
+    blocks: *const u8,
+    values: *mut c_void,
+    count: i64,
+    format: BlockFormat,
 }
 
 const _: () = assert!(size_of::<DecodeBlocksParams>() == 432);

@@ -10,6 +10,7 @@
 //! | [`sparse`] | sparse_pack, sparse_add_ |
 //! | [`gated`], [`rope`], [`softmax_gradient`] | the operators of a decoder layer with these names |
 //! | [`decode_blocks`] | the blocks of GGUF as a dense tensor |
+//! | [`int8`] | the operands and the matmul of a frozen weight in int8 |
 //! | [`params`] | shared kernel parameter structs |
 //! | [`plan`] | the launches of a layer, recorded instead of run |
 //! | [`tile`] | the block sizes, read from `kernels/` at build time |
@@ -25,6 +26,7 @@ pub mod buffer;
 pub mod decode_blocks;
 pub mod experts;
 pub mod gated;
+pub mod int8;
 pub mod lora;
 pub mod params;
 pub mod plan;
@@ -130,6 +132,7 @@ pub fn kernel_names() -> Vec<String> {
     names.extend(buffer::kernel_names());
     names.extend(wire::kernel_names());
     names.extend(sparse::kernel_names());
+    names.extend(int8::kernel_names());
     let of_decoder = ["gated", "gated_backward", "rope", "softmax_gradient"];
     for stem in of_decoder.into_iter().chain(["decode_blocks"]) {
         names.extend(["bf16", "f16", "f32"].map(|dtype| format!("tsugi_{stem}_{dtype}")));

@@ -1,15 +1,15 @@
 """What the GPU was asked to do. The stand-in counts that itself, and a real device is watched by torch's profiler."""
 
-import os
 from collections import Counter
 
 import torch
 from torch.profiler import ProfilerActivity, profile
 
+from support import stand_in
 from support.stand_in import computing, launches, values
 from tsugi_kpool import _native
 
-IS_STAND_IN = "libruntime.so" in os.environ.get("LD_PRELOAD", "")
+IS_STAND_IN = stand_in.is_loaded()
 _DTYPES = {"c10::BFloat16": torch.bfloat16, "c10::Half": torch.float16, "float": torch.float32, "double": torch.float64}
 _WAITS = ("cudaStreamSynchronize", "cudaEventSynchronize")
 

@@ -168,7 +168,7 @@ def test_a_change_of_the_call_is_noticed_by_its_part_of_the_key(part, monkeypatc
 
 
 def test_each_part_of_the_key_is_tested():
-    assert {part for part, *_ in CHANGES.values()} | CALLS.keys() == state.PARTS.keys()
+    assert {part for part, *_ in CHANGES.values()} | CALLS.keys() == state.PARTS.keys() - {"int8"}  # test_gpu_int8.py
 
 
 def differentiate_twice(model):

@@ -3,6 +3,7 @@
 
 mod blocks;
 mod decoder;
+mod int8;
 
 #[cfg(feature = "cuda")]
 use super::ptx;
@@ -1523,6 +1524,8 @@ fn ptx_of_every_kernel_matches_the_reference() {
         sparse_messages_on(machine);
         decoder::decoder_on(machine);
         blocks::blocks_on(machine);
+        int8::operands_on(machine);
+        int8::products_on(machine, if architecture < 80 { &[] } else { &int8::TILES });
     }
     let parts: [fn(); 8] = [
         layers::<f64, f64>,
@@ -1542,7 +1545,8 @@ fn ptx_of_every_kernel_matches_the_reference() {
     let missing: Vec<String> = kernel_names()
         .into_iter()
         .filter(|name| {
-            let has_run_on_oldest = name.starts_with("tsugi_lora_") || ptx::has_run(75, name);
+            let needs_80 = name.starts_with("tsugi_lora_") || name.contains("int8_matmul");
+            let has_run_on_oldest = needs_80 || ptx::has_run(75, name);
             !(ptx::has_run(80, name) && has_run_on_oldest)
         })
         .collect();

@@ -14,6 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.autograd.function import FunctionCtx
 
+from . import gguf_blocks
 from .autograd import native, overload, wants_grad
 from .int8 import Passes, forward_options, in_backward
 
@@ -34,6 +35,21 @@ class Precision(NamedTuple):
 
 
 EXACT = Precision()
+
+
+class Stored(NamedTuple):
+    """A matrix as the operator ``_int8_operand_`` reads it. ``src/cuda/int8.rs`` describes the tensors."""
+
+    tensors: list[Tensor]
+    shape: tuple[int, ...]
+    #: The arguments that describe blocks of GGUF.
+    format: tuple[object, ...] = ([], 0, [], [], [])
+
+    @classmethod
+    def dense(cls, matrix: Tensor) -> "Stored":
+        """Copy a matrix that is not contiguous and aligned."""
+        is_plain = matrix.is_contiguous() and matrix.data_ptr() % 16 == 0
+        return cls([matrix if is_plain else matrix.clone(memory_format=torch.contiguous_format)], matrix.shape)
 
 
 class FrozenWeight:
@@ -61,6 +77,20 @@ class FrozenWeight:
     def add_backward(self, dx: Tensor, grad: Tensor) -> Tensor:
         """Add ``grad W`` to the matrix dx in place."""
         return dx.add_(self.backward(grad))
+
+    def dense(self) -> Tensor:
+        """Return the values, on a GPU."""
+        tensor, _ = self.operands()
+        assert tensor is not None
+        return tensor
+
+    def stored(self) -> Stored:
+        """Return what the int8 weight is made from, on a GPU."""
+        return Stored.dense(self.dense())
+
+    def multiply_few(self, rows: Tensor) -> Tensor:
+        """Return ``rows W^T`` for a few rows, in their dtype and without regard to autograd."""
+        return F.linear(rows, self.dense())
 
     def to(self, dtype: torch.dtype) -> "FrozenWeight":
         """Cast the weight as autocast does. One that is decoded for each matmul needs no cast."""
@@ -112,6 +142,20 @@ class Decoded(FrozenWeight):
 
     def add_backward(self, dx: Tensor, grad: Tensor) -> Tensor:
         return dx.addmm_(grad, self.decode())
+
+
+@dataclass(slots=True)
+class Gguf(Decoded):
+    """A weight on a GPU in one of ``gguf_blocks.TORCH_FORMATS``. The int8 weight is made from its blocks."""
+
+    #: The bytes of each row.
+    blocks: Tensor
+    format: str
+    columns: int
+
+    def stored(self) -> Stored:
+        blocks = self.blocks.contiguous().view(-1, gguf_blocks.TORCH_FORMATS[self.format].nbytes)
+        return Stored([blocks], (len(self.blocks), self.columns), gguf_blocks.description(self.format))
 
 
 @dataclass(slots=True)

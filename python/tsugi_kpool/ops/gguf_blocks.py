@@ -256,15 +256,26 @@ def decode_by_kernel(rows: Tensor, format: str, values: Tensor) -> Tensor:
     """Like :func:`decode`, in one launch on a CUDA device, for one of ``TORCH_FORMATS``."""
     known = TORCH_FORMATS[format]
     blocks = rows.contiguous().view(-1, known.nbytes)
-    native(overload("_decode_blocks_"), values.view(-1, known.size), blocks, *_description(format))
+    native(overload("_decode_blocks_"), values.view(-1, known.size), blocks, *description(format))
     return values
 
 
 @functools.cache
-def _description(format: str) -> tuple[object, ...]:
+def description(format: str) -> tuple[object, ...]:
+    """Return the arguments that describe a format to the CUDA operators."""
     _, parts, zero, step, offset, table = TORCH_FORMATS[format]
     codes = [number for start, _, run, width in parts for number in (start, run, width)]
     return codes, zero, [*map(float, table)], step.numbers, offset.numbers if offset else []
+
+
+def random_blocks(format: str, values: int) -> Tensor:
+    """Return blocks with about this many finite values, on the CPU. They are the same in every call."""
+    known, generator = TORCH_FORMATS[format], torch.Generator("cpu").manual_seed(0)
+    shape = values // known.size, known.nbytes
+    blocks = torch.randint(256, shape, generator=generator, dtype=torch.uint8, device="cpu")
+    for factor in filter(None, (known.step, known.offset)):  # their exponents
+        blocks[:, factor.start + factor.nbytes - 1].bitwise_and_(7).bitwise_or_(0x28 if factor.nbytes > 1 else 0x78)
+    return blocks
 
 
 def mxfp4_blocks(codes: Tensor, scales: Tensor) -> Tensor:

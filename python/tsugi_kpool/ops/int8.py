@@ -15,6 +15,16 @@ class Balanced(NamedTuple):
     setting: str
 
 
+class OnGpu(NamedTuple):
+    """A layer's matmuls on a GPU, where the forward pass decides for both. They are those of ``int8_matmul.py``."""
+
+    method: int
+    in_backward: bool
+    #: Both are None if the forward matmul has 16 bits. The scales are in bfloat16.
+    column_scales: Tensor | None
+    exact_rows: Tensor | None
+
+
 #: A string is a value of ``TSUGI_KPOOL_INT8``.
 Passes = str | Balanced
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.autograd.function import FunctionCtx
 
-from . import fakes, reference
+from . import fakes, int8_matmul, reference
 from .autograd import (
     are_lists,
     below_autograd,
@@ -30,7 +30,7 @@ from .autograd import (
     wants_grad,
 )
 from .frozen import Dense, FrozenWeight, Operands
-from .int8 import Passes, forward_options, in_backward, in_forward
+from .int8 import OnGpu, Passes, forward_options, in_backward, in_forward
 
 
 class Layer(NamedTuple):
@@ -50,6 +50,8 @@ class Layer(NamedTuple):
     int8: Passes = "off"
     base: Tensor | None = None
     ends: Tensor | None = None
+    #: In place of ``int8``, which is for the CPU.
+    on_gpu: OnGpu | None = None
 
 
 class Need(NamedTuple):
@@ -116,7 +118,7 @@ class Engine:
         self, grad: Tensor | None, grad_of_h: Tensor | None, x: Tensor, h: Tensor, layer: Layer, need: Need
     ) -> Gradients:
         """Like :meth:`backward`, but from torch's operators, which can be differentiated again and transformed."""
-        A, B, scaling, dropout_p, rng, row_weights, weight, *_, ends = layer
+        A, B, scaling, dropout_p, rng, row_weights, weight, *_, ends, _ = layer
         ranks = [a.shape[-2] for a in A]
         dtype = A[0].dtype
 
@@ -139,6 +141,34 @@ class Engine:
 
 
 KERNELS = Engine()
+
+
+def forward(
+    engine: Engine, x: Tensor, layer: Layer, need: Need = NO_NEED, rounded: int8_matmul.Rounded | None = None
+) -> tuple[Tensor, Tensor, Layer]:
+    """Like :meth:`Engine.forward`. For int8 on a GPU, the engine adds the adapters to the bias alone."""
+    how, weight = layer.on_gpu, layer.weight
+    if how is None or how.column_scales is None:
+        return engine.forward(x, layer, need)
+
+    outputs = len(layer.B[0])
+    bias = x.new_zeros(outputs) if layer.bias is None else layer.bias
+    adapters = layer._replace(weight=None, bias=None, base=bias.expand(*x.shape[:-1], outputs))
+    y, h, multiplied = engine.forward(x, adapters, need)
+    native(int8_matmul.add_matmul, y, x, weight, how, False, rounded)
+    return y, h, layer if multiplied is adapters else multiplied._replace(weight=weight)
+
+
+def _backward(
+    engine: Engine, grad: Tensor, x: Tensor, h: Tensor, layer: Layer, need: Need, dx: Tensor | None
+) -> Gradients:
+    how = layer.on_gpu
+    if how is None or not (how.in_backward and need.x):
+        return engine.backward(grad, x, h, layer, need, dx)
+
+    found = engine.backward(grad, x, h, layer._replace(weight=None), need, dx)
+    native(int8_matmul.add_matmul, found.x, grad, layer.weight, how, True)
+    return found
 
 
 class Group(NamedTuple):
@@ -220,6 +250,7 @@ class _Record(NamedTuple):
     scaling: tuple[float, ...]
     dropout_p: float
     int8: Passes
+    on_gpu: OnGpu | None
     restore_weight: Callable[[Tensor | None], FrozenWeight] | None
     #: The shapes of A and B, and their dtype, unless all are saved.
     factors_like: tuple[list[torch.Size], torch.dtype] | None
@@ -244,6 +275,7 @@ class _LoraLayers(torch.autograd.Function):
         needs = ctx.needs_input_grad
         outputs: list[Tensor] = []
         saved: list[Tensor | None] = []
+        rounded: int8_matmul.Rounded = {}
         ctx.records, end, saves_x = [], 2, False
         for layer in group.layers:
             start, of_A = end, end + 3
@@ -251,7 +283,7 @@ class _LoraLayers(torch.autograd.Function):
             end = of_B + len(layer.B)
             need = Need(needs[0], True in needs[of_A:of_B], True in needs[of_B:end], *needs[start:of_A])
 
-            y, h, multiplied = group.engine.forward(x, layer, need)
+            y, h, multiplied = forward(group.engine, x, layer, need, rounded)
             outputs += y, h
             ctx.records.append(_save(saved, h, layer, multiplied, need))
             saves_x = saves_x or need.A
@@ -299,7 +331,7 @@ class _LoraLayers(torch.autograd.Function):
                 found = ctx.engine.composed(grad, grad_of_h, x, h, layer, need)
                 dx = _sum(found.x, None if dx is None else dx.view(ctx.shape))
             elif need.x or need.A or need.B or need.row_weights:
-                found = ctx.engine.backward(given, x, h, layer, need, dx)
+                found = _backward(ctx.engine, given, x, h, layer, need, dx)
                 dx = found.x
             else:
                 found = Gradients()
@@ -340,7 +372,7 @@ def _save(saved: list[Tensor | None], h: Tensor, given: Layer, layer: Layer, nee
     dropout_p = layer.dropout_p if needs_dh else 0.0
     like = None if need.x else ([factor.shape for factor in (*layer.A, *layer.B)], layer.A[0].dtype)
     originals = None if layer is given else (given.A, given.B)
-    return _Record(need, scaling, dropout_p, layer.int8, restore_weight, like, originals)
+    return _Record(need, scaling, dropout_p, layer.int8, given.on_gpu, restore_weight, like, originals)
 
 
 def _restore(saved: Sequence[Tensor], record: _Record, grad: Tensor) -> tuple[Tensor, Layer]:
@@ -352,7 +384,7 @@ def _restore(saved: Sequence[Tensor], record: _Record, grad: Tensor) -> tuple[Te
     count = len(record.scaling)
     weight = None if record.restore_weight is None else record.restore_weight(tensor)
     adapters = factors[:count], factors[count:], record.scaling, record.dropout_p, rng, row_weights
-    return h, Layer(*adapters, weight, None, record.int8, None, ends)
+    return h, Layer(*adapters, weight, None, record.int8, None, ends, record.on_gpu)
 
 
 def _sum(first: Tensor | None, second: Tensor | None) -> Tensor | None:

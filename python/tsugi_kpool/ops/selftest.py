@@ -32,7 +32,7 @@ from .selftest_cases import LORA, Verdict, describe, dtype_name, inconclusive
 from .selftest_families import run_family
 from .selftest_times import path_name
 
-__all__ = ["LORA", "dtype_name", "fault", "fault_when_compiled", "lasting_fault", "slowness"]
+__all__ = ["LORA", "dtype_name", "fault", "fault_when_compiled", "is_slower", "lasting_fault", "slowness"]
 
 _WAIT_S = 5.0  # threads normally exit within 30 ms, even under heavy load
 _FIRST_BACKOFF_S = 1.0
@@ -95,6 +95,11 @@ def fault(device: torch.device | str, family: str = LORA) -> str | None:
 def slowness(device: torch.device, family: str, *dtypes: torch.dtype) -> str | None:
     """Return why torch is preferred in these dtypes, or None. Call :func:`fault` first, which also takes the times."""
     return _slower.get((device, path_name(family, dtypes))) if _slower else None
+
+
+def is_slower(device: torch.device, path: str) -> bool:
+    """Like :func:`slowness`, for a family that names its own paths."""
+    return (device, path) in _slower
 
 
 def lasting_fault(device: torch.device | str, family: str = LORA) -> str | None:

@@ -17,7 +17,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from . import gguf_blocks, reference, varlen
+from . import gguf_blocks, reference, selftest_int8, varlen
+from .frozen import Decoded, Dense, FrozenWeight, Gguf, Stored
 from .selftest_cases import LORA, Verdict, device_name, dtype_name, judge, run_selftest
 from .selftest_times import Contest, Dtypes, Function, Noise, Timing, slower_paths, time_paths
 
@@ -57,12 +58,14 @@ class Family:
         operators: The public operators, which ``tsugi-kpool bench`` times.
         contest: A large forward and backward pass, if torch's operators could replace the kernels.
         paths: The dtypes in which the contest is timed.
+        slower: Finds the slower paths, in place of a contest.
     """
 
     cases: Callable[[torch.device], Iterator[Case]] | None
     operators: Sequence[str] = ()
     contest: Callable[[Noise, Dtypes], Contest] | None = None
     paths: Sequence[Dtypes] = ()
+    slower: Callable[[torch.device], dict[str, str]] | None = None
 
 
 def with_gradients(function: Callable[..., Tensor], grad: Tensor, *inputs: Tensor) -> list[Tensor]:
@@ -237,15 +240,61 @@ def _decoded_by_torch(format: str, dtype: torch.dtype, blocks: Tensor) -> list[T
 
 
 def _gguf_cases(device: torch.device) -> Iterator[Case]:
-    generator = torch.Generator("cpu").manual_seed(0)
-    for (format, known), dtype in zip(gguf_blocks.TORCH_FORMATS.items(), itertools.cycle(_LIMITS)):
-        shape = 20_000 // known.size, known.nbytes
-        blocks = torch.randint(256, shape, generator=generator, dtype=torch.uint8, device="cpu")
-        for factor in filter(None, (known.step, known.offset)):  # their exponents keep every value finite
-            blocks[:, factor.start + factor.nbytes - 1].bitwise_and_(7).bitwise_or_(0x38 if factor.nbytes > 1 else 0x78)
-
+    for format, dtype in zip(gguf_blocks.TORCH_FORMATS, itertools.cycle(_LIMITS)):
+        blocks = gguf_blocks.random_blocks(format, 20_000)
         ours, by_torch = (functools.partial(each, format, dtype) for each in (_decoded, _decoded_by_torch))
         yield Case(f"{format} in {dtype_name(dtype)}", [blocks], ours, by_torch, 0.0)
+
+
+@dataclass(slots=True)
+class _FourBits(Decoded):
+    """A weight as bitsandbytes stores it, with nested scales."""
+
+    given: Stored
+
+    @classmethod
+    def of(cls, shape: tuple[int, int], dtype: torch.dtype, *tensors: Tensor) -> "_FourBits":
+        codes, indexes, table, of_scales, nested, offset = tensors
+        scales = of_scales[indexes.long()] * nested.repeat_interleave(256)[: len(indexes)] + offset
+        levels = table[torch.stack([codes >> 4, codes & 15], 1).long()].view(len(scales), -1)
+        return cls(lambda: (levels * scales[:, None]).view(shape).to(dtype), Stored([*tensors], shape))
+
+    def stored(self) -> Stored:
+        return self.given
+
+
+def _weight_of(y: Tensor, x: Tensor, stored: Sequence[Tensor]) -> FrozenWeight:
+    if len(stored) > 1:
+        return _FourBits.of((y.shape[1], x.shape[1]), x.dtype, *stored)
+    if stored[0].is_floating_point():
+        return Dense(stored[0])
+    return Gguf(lambda: gguf_blocks.decode(stored[0], "Q6_K", x.dtype), stored[0], "Q6_K", x.shape[1])
+
+
+def _int8(method: int, scales: Tensor, y: Tensor, dx: Tensor, x: Tensor, grad: Tensor, *stored: Tensor) -> list[Tensor]:
+    return selftest_int8.both_passes(method, _weight_of(y, x, stored), scales, y, dx, x, grad)
+
+
+def _int8_by_torch(scales: Tensor, y: Tensor, dx: Tensor, x: Tensor, grad: Tensor, *stored: Tensor) -> list[Tensor]:
+    values = _weight_of(y, x, stored).dense()
+    return [y + x @ values.T, dx + grad @ values]
+
+
+def _int8_cases(device: torch.device) -> Iterator[Case]:
+    """The tiles are partial."""
+    tokens, outputs, inputs = 139, 320, 256
+    count = outputs * inputs
+    noise = gguf_blocks.random_blocks("Q8_0", count)[:, 2:].flatten()
+    four_bits = [noise[: count // 2], noise[-count // 64 :], *_noise(torch.float32, (16,), (256,), (5,), (1,))]
+    blocks = gguf_blocks.random_blocks("Q6_K", count).view(outputs, -1)
+
+    weights = itertools.cycle([None, None, four_bits, [blocks]])
+    methods = selftest_int8.methods_on(device)
+    for (method, dtype), stored in zip(itertools.product([*methods * 2][:3], (torch.bfloat16, torch.float16)), weights):
+        y, dx, grad, x, weight = _noise(dtype, *[(tokens, outputs), (tokens, inputs)] * 2, (outputs, inputs))
+        scales = torch.linspace(0.7, 1.4, inputs, dtype=torch.bfloat16, device="cpu")
+        given = [scales, y, dx, x, grad, *(stored or [weight / 8])]
+        yield Case(dtype_name(dtype), given, functools.partial(_int8, method), _int8_by_torch, 0.025)
 
 
 #: The ends and the parents of segments: unrelated sequences, and a tree of shared prefixes.
@@ -310,6 +359,7 @@ FAMILIES = {
     "rope": Family(_rope_cases, contest=_rope_contest, paths=_FLOATS),
     "loss": Family(_loss_cases, contest=_loss_contest, paths=_FLOATS),
     "GGUF": Family(_gguf_cases),
+    selftest_int8.INT8: Family(_int8_cases, slower=selftest_int8.slower_paths),
     "attention": Family(_attention_cases),
 }
 CASES = {name: family.cases for name, family in FAMILIES.items() if family.cases is not None}
@@ -327,6 +377,8 @@ def run_family(device: torch.device, family: str) -> Verdict:
     verdict = _check_results(device, family)
     if verdict.fault or device.type != "cuda":
         return verdict
+    if own := FAMILIES[family].slower:
+        return replace(verdict, slower=own(device))
     return replace(verdict, slower=slower_paths(device, time_family(device, family)))
 
 

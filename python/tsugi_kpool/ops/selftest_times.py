@@ -58,13 +58,14 @@ def time_paths(
             return torch.randn(shape, generator=generator, dtype=dtypes[0], device=device)
 
         with contextlib.suppress(torch.OutOfMemoryError):
-            yield Timing(path_name(family, dtypes), *_fastest(*contest(noise, dtypes)))
+            ours, by_torch, inputs = contest(noise, dtypes)
+            yield Timing(path_name(family, dtypes), *fastest([ours, by_torch], inputs))
 
 
-def _fastest(ours: Function, by_torch: Function, inputs: Sequence[Tensor]) -> tuple[float, float]:
-    """The two take turns, and the fastest run counts, because other processes may be using the device."""
-    rounds = [(_seconds(ours, inputs), _seconds(by_torch, inputs)) for _ in range(_ROUNDS)]
-    return min(first for first, _ in rounds), min(second for _, second in rounds)
+def fastest(functions: Sequence[Function], inputs: Sequence[Tensor]) -> list[float]:
+    """The functions take turns, and the fastest run of each counts, because other processes may be using the device."""
+    rounds = [[_seconds(function, inputs) for function in functions] for _ in range(_ROUNDS)]
+    return [*map(min, zip(*rounds))]
 
 
 def _seconds(function: Function, inputs: Sequence[Tensor]) -> float:

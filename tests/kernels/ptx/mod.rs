@@ -72,8 +72,8 @@ enum What {
     Join(Slot, Vec<Slot>, u32),
     Load(Space, Vec<Slot>, At, usize),
     Store(Space, At, Vec<Slot>, usize),
-    /// An atomic addition of 32 bits, which returns the old value.
-    Atomic(Space, Slot, At, Slot),
+    /// An atomic update of 32 bits, which returns the old value.
+    Atomic(fn(u32, u32) -> u32, Space, Slot, At, Slot),
     /// cp.async of 16 bytes to shared memory, with an optional source size.
     Copy(At, At, Option<Slot>),
     Commit,
@@ -98,6 +98,7 @@ enum OfWarp {
     Ballot(Slot, Slot),
     LoadMatrices(Vec<Slot>, At, bool),
     Multiply(Multiply, [Vec<Slot>; 4]),
+    MultiplyBytes([Vec<Slot>; 4]),
 }
 
 #[derive(Clone, Copy)]

@@ -244,7 +244,12 @@ impl Reader {
                 let each = bits() / from.len() as u32;
                 What::Join(self.operand(to), from, each)
             }
-            ("atom", [to, at, value]) if name.ends_with(".add.u32") => What::Atomic(
+            ("atom", [to, at, value]) => What::Atomic(
+                match words[words.len() - 2..] {
+                    ["add", "u32"] => u32::wrapping_add,
+                    ["max", "u32"] => u32::max,
+                    _ => panic!("{name} is not known"),
+                },
                 space,
                 self.operand(to),
                 self.address(at),
@@ -302,6 +307,9 @@ impl Reader {
             }
             ("ldmatrix.sync.aligned.m8n8.x4.trans.shared.b16", [to, from]) => {
                 OfWarp::LoadMatrices(self.list(to), self.address(from), true)
+            }
+            ("mma.sync.aligned.m16n8k32.row.col.s32.s8.s8.s32", [d, a, b, c]) => {
+                OfWarp::MultiplyBytes([d, a, b, c].map(|text| self.list(text)))
             }
             (_, [d, a, b, c]) if words[0] == "mma" => {
                 let how = match name {

@@ -238,7 +238,7 @@ impl<'a> Warp<'a> {
                     }
                 }
             }
-            What::Atomic(space, to, at, value) => {
+            What::Atomic(update, space, to, at, value) => {
                 for lane in lanes(active) {
                     let at = self.address(*at, lane);
                     assert!(at.is_multiple_of(4), "an atomic at {at:#x}");
@@ -248,7 +248,7 @@ impl<'a> Warp<'a> {
                         Space::Host => unsafe { &mut *(at as *mut [u8; 4]) },
                     };
                     let (old, value) = (u32::from_le_bytes(*word), self.slots[*value][lane]);
-                    *word = old.wrapping_add(value as u32).to_le_bytes();
+                    *word = update(old, value as u32).to_le_bytes();
                     self.slots[*to][lane] = old.into();
                 }
             }
@@ -331,6 +331,25 @@ impl<'a> Warp<'a> {
                 }
             }
             OfWarp::Multiply(how, [to, a, b, c]) => self.multiply(*how, to, a, b, c),
+            OfWarp::MultiplyBytes([to, a, b, c]) => self.multiply_bytes(to, a, b, c),
+        }
+    }
+
+    /// m16n8k32 in int8. A register has 4 consecutive bytes of a row of A, or of a column of B.
+    fn multiply_bytes(&mut self, to: &[Slot], a: &[Slot], b: &[Slot], c: &[Slot]) {
+        let byte = |slot: Slot, line: usize, k: usize| {
+            i32::from((self.slots[slot][line * 4 + k % 16 / 4] >> (k % 4 * 8)) as i8)
+        };
+        let sums: [[u64; LANES]; 4] = std::array::from_fn(|i| {
+            std::array::from_fn(|lane| {
+                let (row, column) = (lane / 4, lane % 4 * 2 + i % 2);
+                let products = (0..32)
+                    .map(|k| byte(a[i / 2 + k / 16 * 2], row, k) * byte(b[k / 16], column, k));
+                u64::from(products.fold(self.slots[c[i]][lane] as i32, Add::add) as u32)
+            })
+        });
+        for (slot, sum) in to.iter().zip(sums) {
+            self.slots[*slot] = sum;
         }
     }
 

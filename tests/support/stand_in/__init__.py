@@ -8,12 +8,18 @@ After ``computing.start()``, the devices also compute, so that whole steps can b
 from __future__ import annotations
 
 import ctypes
+import itertools
 import os
 import subprocess
 import sys
 from pathlib import Path
 
 HERE = Path(__file__).parent
+
+
+def is_loaded() -> bool:
+    """Return whether this process runs on the stand-in."""
+    return "libruntime.so" in os.environ.get("LD_PRELOAD", "")
 
 
 def headers() -> Path | None:
@@ -49,16 +55,23 @@ def environment(folder: Path, driver: str = "", runtime: str = "", counts: bool 
 
 
 def pass_self_tests() -> None:
-    """Give the mock devices the verdicts of real ones, whose self-test computes in a subprocess."""
+    """Give the mock devices the verdicts of real ones, whose self-test computes in a subprocess.
+
+    By the roofline, int8 pays from about 1,024 tokens on.
+    """
     import torch
 
-    from tsugi_kpool.ops import selftest
+    from tsugi_kpool.ops import selftest, selftest_int8
     from tsugi_kpool.ops.selftest_cases import NO_CODE
     from tsugi_kpool.ops.selftest_families import CASES
 
     for device in (torch.device("cuda", index) for index in range(torch.cuda.device_count())):
         selftest._faults.update({(device, family): None for family in CASES})
         selftest._faults[device] = None if torch.cuda.get_device_capability(device) >= (8,) else NO_CODE
+        for size in itertools.product(
+            selftest_int8.methods_on(device), (False, True), selftest_int8.WIDTHS, (256, 512)
+        ):
+            selftest._slower[device, selftest_int8.path_name(*size)] = "the stand-in says so"
 
 
 class Driver:

@@ -14,7 +14,9 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch._ops import OpOverload
 
-from ...ops import autograd
+from ...ops import autograd, int8_matmul
+from ...ops.frozen import FrozenWeight
+from ...ops.int8 import OnGpu
 from ..rewrites.base.arguments import Inputs
 from .result import Comparison
 
@@ -64,12 +66,19 @@ class Audit:
     def watching(self) -> Iterator[None]:
         autograd.interceptors.append(self._intercept)
         try:
-            yield
+            with torch.autograd.set_multithreading_enabled(False):  # a GPU's backward pass stays in this thread
+                yield
         finally:
             autograd.interceptors.remove(self._intercept)
 
     def _intercept(self, op: OpOverload, *args: object, **options: object) -> object:
-        check = self._checks.get(op.name()) if threading.current_thread() is self._thread else None
+        if threading.current_thread() is not self._thread:
+            return op(*args, **options)
+        if op is int8_matmul.add_matmul:
+            self._check_on_gpu(*args)  # type: ignore[arg-type]
+            return None
+
+        check = self._checks.get(op.name())
         if check is None or not all(each.is_cpu for each in args if isinstance(each, Tensor)):
             return op(*args, **options)
 
@@ -111,6 +120,18 @@ class Audit:
         if _has_weight(named) and named.get("need_x", True):
             self._record_gemm(multiply, _by_weight(named["grad"], named, backward=True), named.get("allow_int8", False))
         return op(**named | {"allow_int8": False})
+
+    def _check_on_gpu(
+        self, out: Tensor, x: Tensor, weight: FrozenWeight, how: OnGpu, is_backward: bool, *_: object
+    ) -> None:
+        got = torch.zeros_like(out)
+        int8_matmul.add_matmul(got, x, weight, how, is_backward)
+
+        values = weight.dense().float()
+        with torch.autocast("cuda", enabled=False):
+            want = (x.float() @ (values if is_backward else values.T)).view(out.shape)
+        self._record(_INT8, got, want)
+        out += want
 
     def _check_quantized_linear(self, op: OpOverload, named: Inputs) -> object:
         """The operator itself decodes the weight for float32. The comparison with PEFT checks that."""

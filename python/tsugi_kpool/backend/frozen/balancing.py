@@ -1,13 +1,13 @@
 """Tells the frozen layers of a forward pass in int8 their column scales, and which of their rows are first tokens.
 
 The first token of a sequence is an attention sink: a few of its activations are huge, and every later token reads it.
-So its rows are multiplied in float32. ``rewrites/int8_forward.py`` finds the scales, and begins such a pass.
+So its rows are multiplied without int8. ``rewrites/int8_forward.py`` finds the scales, and begins such a pass.
 """
 
 import contextlib
 import threading
-from collections.abc import Container, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Container, Hashable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from ...ops.int8 import Balanced, Passes
+from ...util.rows import upload
 from ..core.replay import is_recording, repeated
 
 
@@ -31,8 +32,17 @@ class BalancedPass:
     column_scales: Mapping[nn.Module, Tensor]
     #: The layers whose input gradients would be inaccurate in int8.
     sensitive_in_backward: Container[nn.Module]
+    #: On a GPU, the layers that may use int8 at all. The choice for their backward pass is already made.
+    gpu_layers: Container[nn.Module] = ()
+    #: Equal for passes in which the fields above are equal.
+    key: Hashable = None
     #: By the number of rows of a layer's input, which may have the padded batch, the packed one, or a part of that.
     first_tokens: dict[int, Tensor] = field(default_factory=dict)
+    _uploaded: dict[Hashable, Tensor | None] = field(default_factory=dict)
+
+    def on_row(self, tokens: int, first_tokens: Tensor) -> "BalancedPass":
+        """Return this pass for a CUDA graph, whose first tokens are known only to the device."""
+        return replace(self, first_tokens={tokens: first_tokens}, _uploaded={})
 
     def expect(self, is_first: np.ndarray) -> None:
         """Describe one way in which layers get the tokens of the batch. Two ways may have equally many rows."""
@@ -44,12 +54,19 @@ class BalancedPass:
         """Return the rows of a layer's input that are first tokens, or None if those are not known."""
         if part is None:
             return self.first_tokens.get(x.shape[:-1].numel())
-        if (of_batch := self.first_tokens.get(part.batch.numel())) is None:
+        if (of_batch := self.first_tokens.get(part.batch.numel())) is None or not of_batch.is_cpu:
             return None
 
         is_first = np.zeros(part.batch, bool)
         is_first.flat[of_batch.numpy()] = True
         return torch.from_numpy(np.flatnonzero(is_first[:, part.columns]))
+
+    def first_tokens_on_gpu(self, x: Tensor, part: Slice | None) -> Tensor | None:
+        key = x.device, x.shape[:-1], part and (part.batch, part.columns.start)
+        if key not in self._uploaded:
+            rows = self.first_tokens_of(x, part)
+            self._uploaded[key] = None if rows is None else upload(rows, x.device)
+        return self._uploaded[key]
 
 
 class _Running(threading.local):
@@ -79,12 +96,16 @@ def in_slice(part: Slice) -> Iterator[None]:
         running.part = before
 
 
-def passes_of(layer: nn.Module, x: Tensor, setting: str) -> Passes:
-    """Return how this call of a layer uses int8."""
+def current() -> BalancedPass | None:
+    """Return the pass that a layer is called in, also during its recomputation."""
     # Another library's checkpointing runs without gradients, and its recomputation would not know of this pass.
     is_repeatable = torch.is_grad_enabled() or is_recording()
-    balanced = repeated(BalancedPass, running.balanced if is_repeatable else None)
-    if balanced is None:
+    return repeated(BalancedPass, running.balanced if is_repeatable else None)
+
+
+def passes_of(layer: nn.Module, x: Tensor, setting: str) -> Passes:
+    """Return how this call of a layer on the CPU uses int8."""
+    if (balanced := current()) is None:
         return setting
     if setting == "auto" and layer in balanced.sensitive_in_backward:
         setting = "off"

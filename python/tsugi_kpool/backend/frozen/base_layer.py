@@ -7,18 +7,20 @@ accumulate into the adapters' results, which saves a pass over the output and tw
 import copy
 import functools
 import sys
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from ... import ops
-from ...ops.frozen import Blocks, Decoded, Dense, FrozenWeight
+from ...ops.frozen import Blocks, Decoded, Dense, FrozenWeight, Gguf, Stored
+from ...ops.gguf_blocks import TORCH_FORMATS
 from ..core.calls import CALLS
 from ..core.plan import compute_dtype, device_type, is_hooked, weight_of
 from ..core.refusal import Refusal
 from .dense import is_widened
-from .quantized import computes_in_half, is_gguf, is_quantized, matmul_dtype, read_layout
+from .quantized import computes_in_half, is_gguf, is_quantized, matmul_dtype, read_4bit, read_layout
 from .widened import Widened
 
 #: Device types that launch kernels. Small layers are bound by that, and large ones by their passes over memory.
@@ -57,7 +59,7 @@ def read_quantized(layer: nn.Module, x: Tensor) -> Base | None:
     """Read any other layer for this input. Return None if it must be called."""
     if not (ops.is_eager() and is_quantized(layer)) or is_hooked(layer):
         return None
-    return _decoded(layer, x) if is_launched(x) else _in_blocks(layer, x)
+    return _for_launches(layer, x) if is_launched(x) else _in_blocks(layer, x)
 
 
 def _in_blocks(layer: nn.Module, x: Tensor) -> Base | None:
@@ -75,22 +77,33 @@ def _in_blocks(layer: nn.Module, x: Tensor) -> Base | None:
     return Base(blocks, _bias(layer, x.dtype), x.dtype, blocks)
 
 
-def _decoded(layer: nn.Module, x: Tensor) -> Base | None:
+def _for_launches(layer: nn.Module, x: Tensor) -> Base | None:
     """Return None unless the layer computes in the dtype in which a dense one would."""
-    weight, dtype = layer.__dict__["_parameters"]["weight"], compute_dtype(x)
+    dtype = compute_dtype(x)
     if x.shape[:-1].numel() < MIN_ROWS:
         return None
+
+    # bitsandbytes' layer casts x as autocast would, such as from float32 after prepare_model_for_kbit_training.
+    # That of GGUF must not give its result the dtype of x back, as bitsandbytes' does.
+    if dtype is not (layer.__dict__.get("compute_dtype") or x.dtype):
+        return None
+    weight = decoded(layer, dtype)
+    return None if weight is None else Base(weight, _bias(layer, dtype), dtype)
+
+
+def decoded(layer: nn.Module, dtype: torch.dtype) -> Decoded | None:
+    """Return the frozen weight of a layer in 4 bits or in blocks of GGUF, for matmuls in this dtype."""
+    weight = layer.__dict__["_parameters"]["weight"]
     if is_gguf(layer):
-        # If autocast casts x, the result must not get the dtype of x back, as that of bitsandbytes does.
-        if weight.requires_grad or dtype is not x.dtype:
+        if weight.requires_grad:
             return None
-        return Base(Decoded(functools.partial(weight.dequantize, dtype)), _bias(layer, dtype), dtype)
+        decode = functools.partial(weight.dequantize, dtype)
+        is_known = weight.format in TORCH_FORMATS
+        return Gguf(decode, weight.blocks, weight.format, weight.shape[1]) if is_known else Decoded(decode)
 
     state = getattr(weight, "quant_state", None)
-    if state is None or tuple(state.shape) != (layer.out_features, layer.in_features):
-        return None
-    # The layer casts x as autocast would, such as from float32 after prepare_model_for_kbit_training.
-    if dtype is not (layer.__dict__["compute_dtype"] or x.dtype) or getattr(state, "packing_format_for_cpu", False):
+    shape = layer.__dict__["out_features"], layer.__dict__["in_features"]
+    if state is None or tuple(state.shape) != shape or getattr(state, "packing_format_for_cpu", False):
         return None
     if state.dtype is not dtype:  # such as a bfloat16 checkpoint that computes in float16
         state = copy.copy(state)
@@ -99,7 +112,24 @@ def _decoded(layer: nn.Module, x: Tensor) -> Base | None:
     dequantize = sys.modules["bitsandbytes.functional"].dequantize_4bit
     with torch._C.DisableTorchFunctionSubclass():  # bitsandbytes' own is slow
         codes = weight.view(-1, 1)
-    return Base(Decoded(functools.partial(dequantize, codes, state)), _bias(layer, dtype), dtype)
+    return _FourBits(functools.partial(dequantize, codes, state), codes, state, shape)
+
+
+@dataclass(slots=True)
+class _FourBits(Decoded):
+    codes: Tensor
+    #: bitsandbytes' ``QuantState``.
+    state: object
+    shape: tuple[int, ...]
+
+    def stored(self) -> Stored:
+        blocks = read_4bit(self.state, self.codes, *self.shape)
+        if isinstance(blocks, Refusal) or self.codes.data_ptr() % 4 or not all(each.is_cuda for each in blocks.tensors):
+            return Stored.dense(self.decode())
+        return Stored(blocks.tensors, self.shape)
+
+    def multiply_few(self, rows: Tensor) -> Tensor:
+        return sys.modules["bitsandbytes"].matmul_4bit(rows, self.codes.t(), self.state)
 
 
 def _bias(layer: nn.Module, dtype: torch.dtype) -> Tensor | None:

@@ -145,7 +145,9 @@ def read_layout(layer: Any) -> Blocks | Refusal:
     # Every attribute of bitsandbytes' parameter classes goes through a Python __torch_function__; those of .data do not.
     if weight is None or not (data := weight.data).is_cpu:
         return Refusal("the weight is not on the CPU")
-    return _read_int8(layer, weight) if "state" in layer.__dict__ else _read_4bit(layer, weight, data)
+    if "state" in layer.__dict__:
+        return _read_int8(layer, weight)
+    return read_4bit(getattr(weight, "quant_state", None), data, layer.out_features, layer.in_features)
 
 
 def read_gguf(weight: Tensor | None) -> Blocks | Refusal | None:
@@ -161,15 +163,13 @@ def read_gguf(weight: Tensor | None) -> Blocks | Refusal | None:
     return Blocks([weight.blocks], weight.sizes, weight.format)
 
 
-def _read_4bit(layer: Any, weight: Any, data: Tensor) -> Blocks | Refusal:
-    state = getattr(weight, "quant_state", None)
+def read_4bit(state: Any, data: Tensor, outputs: int, inputs: int) -> Blocks | Refusal:
     if state is None:
         return Refusal("the weight has no quant_state (it is not quantized yet, or sharded)")
     if state.quant_type not in ("nf4", "fp4"):
         return Refusal(f"quant_type is {state.quant_type!r}")
     if getattr(state, "packing_format_for_cpu", False):
         return Refusal("bitsandbytes has repacked the weight for its AVX-512 kernel")
-    outputs, inputs = layer.out_features, layer.in_features
     if tuple(state.shape) != (outputs, inputs) or data.numel() * data.element_size() != (outputs * inputs + 1) // 2:
         return Refusal(f"the weight was not quantized from a whole [{outputs}, {inputs}] matrix")
     tensors = [_bytes(data), state.absmax, state.code]

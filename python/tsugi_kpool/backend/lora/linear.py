@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from ... import ops
 from ...ops import lora, selftest
 from ...ops.frozen import Precision
+from ...ops.int8 import OnGpu
 from ...ops.lora import KERNELS, Group, Layer
 from ...util.warn import warn_user
 from ..core.calls import CALLS
@@ -38,7 +39,7 @@ from ..core.plan import (
     weight_of,
 )
 from ..core.refusal import Refusal
-from ..frozen import dense
+from ..frozen import dense, gpu_int8
 from ..frozen.base_layer import Base, is_launched, read_dense, read_quantized
 from ..frozen.quantized import computes_in_half, int8_passes, is_quantized
 from . import chain
@@ -110,6 +111,7 @@ class LinearPlan(Plan):
     # choose_route() sets the rest.
     frozen: Base | None = None  # the base layer, unless it must be called
     cast: torch.dtype | None = None  # the dtype of autocast, if that is enabled
+    on_gpu: OnGpu | None = None  # how a GPU multiplies by the base layer's weight, if in int8
 
     @classmethod
     def of(cls, base: Any, widen: bool, adapters: list[Adapter]) -> Any:
@@ -165,6 +167,8 @@ class LinearPlan(Plan):
         """Read the base layer, and return the route of an eager call."""
         frozen = self.frozen = read_dense(self.base) if self.dense else read_quantized(self.base, x)
         self.cast = torch.get_autocast_dtype(device_type(x)) if is_autocast(x) else None
+        if frozen is not None and x.is_cuda:
+            self.on_gpu = gpu_int8.matmuls_of(self.base, frozen.weight, x, self.cast or x.dtype)
         if not self.has_kernels or (not x.is_cpu and self._prefers_matmuls(x, is_alone)):
             return BY_MATMULS
         if frozen is None or isinstance(row_weights, Runs):
@@ -184,7 +188,7 @@ class LinearPlan(Plan):
             return min(map(len, A)) > _MOST_RANK
 
         # With one adapter that needs no cast, the matmuls have the lowest launch overhead.
-        if is_alone and A[0].dtype is dtype and 0 < x.numel() * len(B[0]) <= _SHORT:
+        if is_alone and self.on_gpu is None and A[0].dtype is dtype and 0 < x.numel() * len(B[0]) <= _SHORT:
             return True
         adapters = torch.float32 if keeps_float32(x, A, self.cast) else dtype
         return selftest.slowness(x.device, selftest.LORA, dtype, adapters) is not None
@@ -196,7 +200,8 @@ class LinearPlan(Plan):
         rng = ops.draw_rng(x.device) if dropout_p else None
         bias = bias if self.offset is None else self._with_offset(bias, dtype)
 
-        layer = Layer(A, B, scaling, dropout_p, rng, row_weights, weight, bias, int8_passes(self.base, x))
+        int8 = int8_passes(self.base, x)
+        layer = Layer(A, B, scaling, dropout_p, rng, row_weights, weight, bias, int8, on_gpu=self.on_gpu)
         y = _by_kernels(x, layer, self.cast)
         for adapters in self.groups[1:]:
             y = _onto(y, x, False, adapters)
@@ -251,7 +256,8 @@ class LinearPlan(Plan):
         A, B, _, dropout_p = self.groups[0]
         if self.frozen is None or self.frozen.blocks is not None or not self.is_plain or len(A) > 1:
             return False
-        is_wanted = torch.is_grad_enabled() or dropout_p > 0  # dropout must draw alike without gradients
+        # Without gradients, dropout must draw alike, and int8 must round alike.
+        is_wanted = torch.is_grad_enabled() or dropout_p > 0 or self.on_gpu is not None
         if not (is_wanted and A[0].requires_grad and B[0].requires_grad):
             return False
 
@@ -281,7 +287,7 @@ def _by_kernels(x: Tensor, layer: Layer, cast: torch.dtype | None = None) -> Ten
         layer = _autocast(x, layer, cast)
 
     if not torch.is_grad_enabled():
-        return KERNELS.forward(x if x.dtype is dtype else x.to(dtype), layer)[0]
+        return lora.forward(KERNELS, x if x.dtype is dtype else x.to(dtype), layer)[0]
     if not x.requires_grad:
         return lora.compute(x.to(dtype), Group(KERNELS, [layer]))[0]
 
@@ -326,7 +332,7 @@ def _autocast(x: Tensor, layer: Layer, dtype: torch.dtype) -> Layer:
         bias = bias.to(dtype)
     if A[0].dtype is not dtype and not keeps_float32(x, A, dtype):
         A, B = [a.to(dtype) for a in A], [b.to(dtype) for b in B]
-    return Layer(A, B, scaling, dropout_p, rng, row_weights, weight.to(dtype), bias, int8)
+    return Layer(A, B, scaling, dropout_p, rng, row_weights, weight.to(dtype), bias, int8, on_gpu=layer.on_gpu)
 
 
 def keeps_float32(x: Tensor, A: Sequence[Tensor], cast: torch.dtype | None) -> bool:
@@ -460,9 +466,10 @@ def _compute_group(x: Tensor, plans: Sequence[LinearPlan], route: str) -> list[T
         assert plan.frozen is not None
         (adapters,), (weight, bias, dtype, _) = plan.groups, plan.frozen
         if route is BY_MATMULS:  # which draws and casts inside the node
-            layers.append(Layer(*adapters, None, None, weight, bias))
+            layers.append(Layer(*adapters, None, None, weight, bias, on_gpu=plan.on_gpu))
         else:
-            layer = Layer(*adapters, _draw(adapters, x), None, weight, bias, int8_passes(plan.base, x))
+            int8 = int8_passes(plan.base, x)
+            layer = Layer(*adapters, _draw(adapters, x), None, weight, bias, int8, on_gpu=plan.on_gpu)
             layers.append(layer if plan.cast is None else _autocast(x, layer, plan.cast))
 
     group = Group(MATMULS if route is BY_MATMULS else KERNELS, layers)

@@ -8,6 +8,7 @@ because one node for a group of layers takes far less host time than torch's nod
 """
 
 from collections.abc import Sequence
+from typing import cast
 
 import torch
 import torch.nn.functional as F
@@ -49,17 +50,19 @@ def _add_adapter(
 
 
 class Matmuls(Engine):
-    """Computes a layer with a frozen weight and bias, and one trained adapter. Its ``rng`` becomes the dropout mask."""
+    """Computes a layer with a frozen weight and bias, and one trained adapter. Its ``rng`` becomes the dropout mask.
+
+    If the layer has no weight, it has a base output, which is not overwritten.
+    """
 
     def forward(self, x: Tensor, layer: Layer, need: Need = NO_NEED) -> tuple[Tensor, Tensor, Layer]:
         (a,), (b,), (scale,), dropout_p, _, _, weight, bias, *_ = layer
-        assert weight is not None
-        dtype = weight.widened_to or x.dtype
+        dtype = (weight and weight.widened_to) or x.dtype
 
         with torch._C._DisableAutocast(), torch._C._AutoDispatchBelowADInplaceOrView():
             wide = x if x.dtype is dtype else x.to(dtype)
             a, b = a.to(dtype), b.to(dtype)
-            y = weight.forward(wide, bias)
+            y = weight.forward(wide, bias) if weight else cast(Tensor, layer.base).contiguous()
             _, h, mask = _add_adapter(y.view(-1, y.shape[-1]), wide.flatten(0, -2), a, b, scale, dropout_p, True)
             y = y if wide is x else y.to(x.dtype)
         return y, h, Layer([a], [b], layer.scaling, dropout_p, mask, None, weight)
@@ -76,7 +79,7 @@ class Matmuls(Engine):
             dh = torch.addmm(h, grad, b, beta=0, alpha=scale)
             db = torch.addmm(b, grad.t(), h, beta=0, alpha=scale)
             da = dh.t().mm(_dropped(rows, layer))
-            if weight is None:  # x needs no gradient
+            if not need.x:
                 return Gradients(None, [da], [db])
 
             if mask is None:
@@ -84,7 +87,7 @@ class Matmuls(Engine):
             else:
                 own = _dropped(dh.mm(a), layer)
                 dx = own if dx is None else dx.add_(own)
-            return Gradients(weight.add_backward(dx, grad), [da], [db])
+            return Gradients(weight.add_backward(dx, grad) if weight else dx, [da], [db])
 
     def composed(
         self, grad: Tensor | None, grad_of_h: Tensor | None, x: Tensor, h: Tensor, layer: Layer, need: Need

@@ -155,7 +155,7 @@ class BackendReport:
 
     @property
     def precisions(self) -> dict[tuple[str, str], int]:
-        """The number of backward passes on the CPU, by the ``int8`` that was chosen for them and its reason."""
+        """The number of backward passes, by the ``int8`` that was chosen for them and its reason."""
         self._refresh()
         return {(int8, reason): count for (int8, reason), count in self._totals.precisions.most_common()}
 
@@ -200,7 +200,8 @@ class BackendReport:
         kernels = Counter(seen.layer.kernel for seen in self._snapshots if seen.layer.kernel)
         if kernels.keys() - {"torch"}:
             lines += ["frozen matmuls:", *(f"  {count} x {kernel}" for kernel, count in kernels.most_common())]
-        if any("int8 GEMM" in kernel for kernel in kernels) or any(calls.options.int8 for calls in self._others):
+        has_int8 = not kernels or any("int8 GEMM" in kernel for kernel in kernels)  # a GPU's kernels are not named
+        if has_int8 or any(calls.options.int8 for calls in self._others):
             chosen = self._totals.precisions.most_common()
             lines += [f"int8: {int8}, because {reason} (x{count:,})" for (int8, reason), count in chosen]
         fallback = self.fallback_calls

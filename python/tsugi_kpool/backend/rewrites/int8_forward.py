@@ -7,13 +7,14 @@ from collections.abc import Hashable
 from contextlib import AbstractContextManager
 
 import torch
+from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from ..core.calls import DecoderCalls
 from ..core.plan import is_linear, is_plain, original_class
 from ..core.refusal import Refusal
-from ..frozen import balancing, precision
+from ..frozen import balancing, gpu_int8, precision
 from ..frozen.dense import is_experts, quantized_experts
 from ..frozen.experts import Experts
 from ..frozen.quantized import BUILD_INFO, HALF, INT8_KERNELS, int8_setting, is_quantized, matmul_dtype
@@ -42,24 +43,44 @@ _calibrations = weakref.WeakKeyDictionary()
 
 def if_accurate(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> AbstractContextManager[None]:
     """Return the context for a pass that returns only its cross entropy."""
-    setting = int8_setting(calls)
-    if not (precision.may_begin_in_int8(model, setting) and (layers := _layers_that_gain(model, inputs))):
+    setting, on_gpu = int8_setting(calls), model.device.type == "cuda"
+    # A GPU has no bound on the error of each call, so its backward pass needs the probe too.
+    is_wanted = precision.may_begin_in_int8(model, setting) or (on_gpu and setting == "backward")
+    if not (is_wanted and (layers := (_layers_on_gpu if on_gpu else _layers_that_gain)(model, inputs))):
         return balancing.inside(None)
 
     found = _decline(model, inputs) or _calibration_of(model, layers, math.inf if setting == "all" else BOUND)
     if isinstance(found, Refusal):
-        note_forward(precision.Forward(False, str(found)))
+        note_forward(precision.Forward(False, str(found), is_probed=False))
         return balancing.inside(None)
 
     is_accurate = found.divergence <= BOUND
-    share = f"{len(found.column_scales)} of {len(layers)} layers"
+    share = f"{sum(layer in found.column_scales for layer in layers)} of {len(layers)} layers"
     figure = (
         f"an int8 forward pass in {share} moves the base model by {found.divergence:.2f} millinats (bound: {BOUND:g})"
     )
     note_forward(precision.Forward(is_accurate, figure))
 
-    scales = found.column_scales if is_accurate or setting == "all" else {}
-    return balancing.inside(balancing.BalancedPass(scales, found.sensitive_in_backward))
+    scales = found.column_scales if setting == "all" or (is_accurate and setting == "auto") else {}
+    if not on_gpu:
+        return balancing.inside(balancing.BalancedPass(scales, found.sensitive_in_backward))
+    sensitive = found.sensitive_in_backward if setting == "auto" else ()
+    return balancing.inside(balancing.BalancedPass(scales, sensitive, frozenset(layers), key=(found, setting)))
+
+
+def _layers_on_gpu(model: PreTrainedModel, inputs: Inputs) -> list[nn.Module]:
+    """Return the frozen layers under the decoder's adapters, or none if int8 pays for none of them in this pass."""
+    tokens, width = inputs.get("input_ids"), getattr(model.config.get_text_config(), "hidden_size", 0)
+    if tokens is None or not (model.training and torch.is_grad_enabled()):
+        return []
+    pays = functools.partial(gpu_int8.method_for, model.device, tokens.numel())
+    if all(pays(2 * width, 2 * width, is_stored) is None for is_stored in (False, True)):  # as wide as most MLPs
+        return []
+
+    adapted = (each.get_base_layer() for each in modules_of(model.base_model) if isinstance(each, BaseTunerLayer))
+    layers = [*filter(gpu_int8.is_eligible, adapted)]
+    kinds = {(*gpu_int8.sizes_of(layer), is_quantized(layer)) for layer in layers}
+    return layers if any(pays(*kind) is not None for kind in kinds) else []
 
 
 def _layers_that_gain(model: PreTrainedModel, inputs: Inputs) -> list[nn.Module]:
@@ -103,7 +124,10 @@ def _calibration_of(model: PreTrainedModel, layers: list[nn.Module], bound: floa
         return mixtures
     linear = [layer for layer in layers if layer not in mixtures]
     weights: list[Tensor] = [layer.get_parameter("weight") for layer in linear]
-    if not all(is_quantized(layer) or is_plain(weight) and weight.is_cpu for layer, weight in zip(linear, weights)):
+    if mixtures and model.device.type == "cuda":
+        return Refusal("the probe runs no experts on a GPU")
+    dense = (weight for layer, weight in zip(linear, weights) if not is_quantized(layer))
+    if not all(is_plain(weight) and weight.device == model.device for weight in dense):
         return Refusal("the weights are sharded or offloaded")
 
     weights += (matrix for each in mixtures.values() for matrix in each.matrices if is_plain(matrix))

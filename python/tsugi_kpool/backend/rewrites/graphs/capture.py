@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from ...core.calls import CALLS, Calls
+from ...frozen import balancing
 from ..base.layout import Layout
 from ..probing.probe import Mismatch
 from .sizes import FilledLayout, Row, Size
@@ -23,6 +24,8 @@ from .state import State
 Forward = Callable[[Row, Layout], Tensor]
 #: The relative error of any one tensor. Attention sums its gradient in no fixed order, so two eager passes differ too.
 _TOLERANCE = 0.05
+#: In int8, the least difference changes some codes, and a few layers later the two passes round independently.
+_TOLERANCE_IN_INT8 = 0.25
 
 
 class Pool:
@@ -127,7 +130,8 @@ def capture(forward: Forward, state: State, row: Row, layout: Layout, size: Size
     tokens = len(layout.kept)
     is_equal = agree([graph.hidden[:, :tokens]], [hidden[:, :tokens]])
     graph.replay_backward(grad, rng_state)
-    if not (is_equal and agree(graph.gradients, [*gradients.values()])):
+    tolerance = _TOLERANCE if balancing.running.balanced is None else _TOLERANCE_IN_INT8
+    if not (is_equal and agree(graph.gradients, [*gradients.values()], tolerance)):
         raise Mismatch("a replay differs from an eager pass")
     return graph
 
@@ -173,10 +177,10 @@ def _backward(hidden: Tensor, grad: Tensor) -> None:
         hidden.backward(grad)
 
 
-def agree(found: Sequence[Tensor], wanted: Sequence[Tensor]) -> bool:
+def agree(found: Sequence[Tensor], wanted: Sequence[Tensor], tolerance: float = _TOLERANCE) -> bool:
     errors = torch._foreach_norm(torch._foreach_sub([*found], [*wanted]), 2, torch.float32)
     norms = torch._foreach_norm([*wanted], 2, torch.float32)
-    return bool((torch.stack(errors) <= _TOLERANCE * torch.stack(norms)).all())
+    return bool((torch.stack(errors) <= tolerance * torch.stack(norms)).all())
 
 
 @contextlib.contextmanager

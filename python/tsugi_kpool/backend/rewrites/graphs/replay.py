@@ -24,6 +24,7 @@ from ...core.calls import CALLS
 from ...core.plan import is_capturing, original_class
 from ...core.refusal import Refusal
 from ...core.replay import is_recording
+from ...frozen import balancing
 from ..base.arguments import Inputs
 from ..base.layout import Layout
 from ..base.rewrite import NOT_NEEDED
@@ -207,7 +208,10 @@ class Graphs:
 
     def _forward(self, backbone: nn.Module, options: Inputs, row: Row, layout: Layout) -> Tensor:
         inputs = options | {"input_ids": row.input_ids, "position_ids": row.position_ids}
-        output = packed_row.on_row(functools.partial(original_class(backbone).forward, backbone), inputs, layout)
+        # Each segment's first token counts, because their number is fixed.
+        balanced = balancing.running.balanced
+        with balancing.inside(balanced and balanced.on_row(len(layout.kept), row.starts[0, :-1].long())):
+            output = packed_row.on_row(functools.partial(original_class(backbone).forward, backbone), inputs, layout)
         self._output_class = type(output)
         return output.last_hidden_state
 

@@ -17,6 +17,7 @@ from torch.utils.checkpoint import checkpoint
 from ...core.calls import CALLS
 from ...core.plan import CHECKPOINT, class_name
 from ...core.refusal import Refusal
+from ...frozen import balancing
 from ...frozen.stored_weight import is_stored
 from ..base.arguments import Inputs
 from ..packing.batch import UNUSED
@@ -180,6 +181,7 @@ PARTS: dict[str, Callable[[State], Hashable]] = {
     "hooks": _hooks,
     "autocast": _autocast,
     "backends": _backends,
+    "int8": lambda state: balancing.running.balanced and balancing.running.balanced.key,
 }
 
 

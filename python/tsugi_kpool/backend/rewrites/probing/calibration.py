@@ -5,6 +5,7 @@ second pass measures how far int8 then moves the predictions. If that is too far
 must stay out of int8. None of this depends on the user's data or on the training.
 """
 
+import itertools
 import math
 import weakref
 from collections.abc import Iterator, Mapping
@@ -16,12 +17,14 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel
 
+from ....ops import int8_matmul
 from ....ops.frozen import Precision
-from ....ops.int8 import Balanced, Passes
+from ....ops.int8 import Balanced, OnGpu, Passes
+from ....ops.selftest_int8 import methods_on
 from ...core.calls import CALLS
 from ...core.plan import is_linear, weight_of
 from ...core.refusal import Refusal
-from ...frozen import dense
+from ...frozen import dense, gpu_int8
 from ...frozen.experts import Experts, Routing
 from ...frozen.quantized import HALF, INT8_KERNELS, is_quantized, read_layout
 from ...frozen.widened import product_of
@@ -51,7 +54,7 @@ _GROUPS = 8
 _MAX_EXCESS = 2
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Calibration:
     column_scales: weakref.WeakKeyDictionary[nn.Module, Tensor]
     sensitive_in_backward: weakref.WeakSet[nn.Module]
@@ -69,6 +72,8 @@ def calibrate(model: PreTrainedModel, mixtures: Mapping[nn.Module, Experts], bou
         each.is_calibrating = False
 
     layers = [each for each in builder.layers if each.scales is not None]
+    if model.device.type == "cuda":
+        _share_scales(layers)
     divergence = passes.divergence_with(layers)
     if bound < divergence <= _MAX_EXCESS * bound:
         # A choice that suits the first tokens by chance must not pass.
@@ -82,12 +87,22 @@ def calibrate(model: PreTrainedModel, mixtures: Mapping[nn.Module, Experts], bou
     return Calibration(weakref.WeakKeyDictionary(scales), weakref.WeakSet(_sensitive_in_backward(twin)), divergence)
 
 
+def _share_scales(layers: list["_Layer"]) -> None:
+    """On a GPU, layers that read one input get the same scales, and so share its operand."""
+    for _, same in itertools.groupby(layers, lambda each: id(each.input)):
+        group = [*same]
+        logarithms = torch.stack([each.scales.log() for each in group if each.scales is not None])
+        scales = logarithms.mean(0).exp().bfloat16()
+        for each in group:
+            each.scales = scales
+
+
 class _Passes:
     """Passes of a twin over one set of tokens. The first one has no layer in int8."""
 
     def __init__(self, twin: PreTrainedModel, layers: list["_Layer"], seed: int):
         self._twin, self._layers = twin, layers
-        self._tokens = _tokens(twin.config.get_text_config(), seed)
+        self._tokens = _tokens(twin.config.get_text_config(), seed).to(twin.device)
         self._exact = self._predict([])
 
     def divergence_with(self, in_int8: list["_Layer"]) -> float:
@@ -138,6 +153,8 @@ class _Layer(nn.Module):
         super().__init__()
         vars(self).update(layer=layer)
         self.scales: Tensor | None = None
+        #: That of the first pass.
+        self.input: Tensor | None = None
         self.is_sensitive = self.has_uneven_rows = False
         self.is_calibrating, self.uses_int8 = True, False
 
@@ -172,6 +189,7 @@ class _Linear(_Layer):
         if is_router or not has_tokens:
             y = self._multiply(x)
         elif self.is_calibrating:
+            self.input = x
             y = self._calibrate(x.float().reshape(_ROWS, _LENGTH, -1)).view(*x.shape[:-1], -1)
         else:
             y = self._multiply(x, self._passes())
@@ -179,7 +197,7 @@ class _Linear(_Layer):
 
     def _calibrate(self, x: Tensor) -> Tensor:
         """Return the result for x. Some random rows beside it show the sizes of the weight's rows."""
-        with_noise = torch.cat([x, noise(_ROWS, _COMBINATIONS // _ROWS, x.shape[-1])], 1)
+        with_noise = torch.cat([x, noise(_ROWS, _COMBINATIONS // _ROWS, x.shape[-1]).to(x.device)], 1)
         y, combinations = self._multiply(with_noise).split(_LENGTH, 1)
 
         squares = combinations.square().mean((0, 1))
@@ -189,6 +207,8 @@ class _Linear(_Layer):
         return y.contiguous()
 
     def _multiply(self, x: Tensor, int8: Passes = "off", is_backward: bool = False) -> Tensor:
+        if x.is_cuda:
+            return self._multiply_on_gpu(x, int8, is_backward).float()
         if not is_quantized(self.layer):
             weight = weight_of(self.layer)
             return dense.product(x.to(weight.dtype), weight.mT if is_backward else weight, None, int8).float()
@@ -199,10 +219,22 @@ class _Linear(_Layer):
         x = x.to(_dtype_for_blocks())
         return blocks.multiply(x, None, is_backward, Precision(int8, allows_int16=True)).float()
 
+    def _multiply_on_gpu(self, x: Tensor, int8: Passes, is_backward: bool) -> Tensor:
+        weight, dtype = gpu_int8.weight_of_layer(self.layer)
+        x = x.to(dtype)
+        outputs, inputs = gpu_int8.sizes_of(self.layer)
+        if isinstance(int8, str) or dtype not in HALF or not int8_matmul.fits(_ROWS * _LENGTH, outputs, inputs):
+            return weight.backward(x) if is_backward else weight.forward(x)
+
+        y = x.new_zeros(*x.shape[:-1], outputs)
+        how = OnGpu(methods_on(x.device)[0], False, int8.column_scales, int8.exact_rows.to(x.device))
+        int8_matmul.add_matmul(y, x, weight, how, is_backward=False)
+        return y
+
     def _balance(self, x: Tensor, y: Tensor) -> Tensor | None:
         """Return the scales for which the error is least, or None if even that is too large."""
         of_input = x.norm(dim=0)
-        combinations = self._multiply(noise(_COMBINATIONS, y.shape[1]), is_backward=True)
+        combinations = self._multiply(noise(_COMBINATIONS, y.shape[1]).to(x.device), is_backward=True)
         of_weight = combinations.square().mean(0).sqrt()
         scales = _balanced_scales(of_input, of_weight)
 
@@ -221,6 +253,8 @@ class _Head(_Linear):
     def forward(self, x: Tensor) -> Tensor:
         if is_quantized(self.layer):
             logits = self._multiply(x)[..., :_CLASSES]
+        elif x.is_cuda:
+            logits = F.linear(x.float(), weight_of(self.layer)[:_CLASSES].float())
         else:
             logits = product_of(x.float(), weight_of(self.layer)[:_CLASSES].mT)
         return logits if self.bias is None else logits + self.bias[:_CLASSES]

@@ -1,0 +1,422 @@
+//! CUDA launchers of a frozen matmul in int8. `kernels/int8_operand.cu` describes its arithmetic.
+//!
+//! The kernels handle no partial vector, so every tensor is contiguous and aligned, and a depth is a multiple of 64.
+
+use super::decode_blocks::{BlockFormat, Format};
+use super::tile::{
+    DECODE_TABLE, INT8_ROTATED, INT8_ROW_ROUNDS, INT8_ROW_THREADS, INT8_SCALE_THREADS, INT8_STAGES,
+    INT8_STEP, INT8_STRIP, INT8_STRIP_PITCH, INT8_TILE_ROWS,
+};
+use super::{Machine, launch, name};
+use crate::error::Result;
+use crate::refuse;
+use crate::tensor::{DType, Device, TensorMut, TensorRef, shape};
+use std::ffi::c_void;
+use std::ptr::null;
+
+pub const OPERAND: &str = "_int8_operand_";
+pub const MATMUL: &str = "_int8_matmul_";
+pub const SCALE: &str = "_int8_scale_";
+
+/// The columns of the result that a block of the matmul may compute.
+pub const TILES: [usize; 2] = [128, 256];
+/// A block keeps a row of this length in its registers. Sums of so many products also fit into int32.
+const LONGEST: usize = 8 * INT8_ROW_ROUNDS * INT8_ROW_THREADS;
+/// The scales of bitsandbytes that share a scale of their own, and the entries of their table.
+const NESTED: usize = 256;
+
+pub fn kernel_names() -> Vec<String> {
+    let mut names = Vec::new();
+    for stored in ["bf16", "f16", "4bit", "blocks"] {
+        names.extend(["rows", "columns"].map(|lines| format!("tsugi_int8_{lines}_{stored}")));
+    }
+    for dtype in ["bf16", "f16"] {
+        names.push(format!("tsugi_int8_scale_{dtype}"));
+        names.extend(TILES.map(|tile| format!("tsugi_int8_matmul_{dtype}_n{tile}")));
+    }
+    names
+}
+
+/// Checks the tensors of one call.
+#[derive(Clone, Copy)]
+struct Checker {
+    op: &'static str,
+    device: Device,
+}
+
+impl Checker {
+    /// Returns the address of a tensor with this dtype and this many elements, at a multiple of `alignment` bytes.
+    fn address(
+        self,
+        name: &str,
+        tensor: &TensorRef<'_>,
+        dtype: DType,
+        numel: usize,
+        alignment: usize,
+    ) -> Result<*const c_void> {
+        let Checker { op, device } = self;
+        if (tensor.dtype(), tensor.numel(), tensor.device()) != (dtype, numel, device) {
+            let (found, sizes, on) = (tensor.dtype(), shape(tensor.sizes()), tensor.device());
+            refuse!(
+                op,
+                "{name} is {sizes} of {found} on {on}; it must have {numel} elements of {dtype} on {device}"
+            );
+        }
+        let (strides, data) = (tensor.strides(), tensor.data());
+        if !(tensor.is_contiguous() && (data as usize).is_multiple_of(alignment)) {
+            refuse!(
+                op,
+                "{name} has strides {strides:?} at {data:?}; it must be contiguous, at a multiple of {alignment} bytes"
+            );
+        }
+        Ok(data.cast())
+    }
+
+    /// The same for a tensor that is accessed 16 bytes at a time.
+    fn vectors(
+        self,
+        name: &str,
+        tensor: &TensorRef<'_>,
+        dtype: DType,
+        numel: usize,
+    ) -> Result<*const c_void> {
+        self.address(name, tensor, dtype, numel, 16)
+    }
+
+    /// The same for one that is read by elements.
+    fn elements(
+        self,
+        name: &str,
+        tensor: &TensorRef<'_>,
+        dtype: DType,
+        numel: usize,
+    ) -> Result<*const c_void> {
+        self.address(name, tensor, dtype, numel, dtype.size())
+    }
+
+    /// Returns the rows and the columns of a matrix whose rows are rotated or multiplied.
+    fn matrix(self, name: &str, tensor: &TensorRef<'_>) -> Result<(usize, usize)> {
+        let columns = tensor.last();
+        match tensor.sizes() {
+            &[rows, _]
+                if columns > 0
+                    && columns.is_multiple_of(INT8_ROTATED)
+                    && u32::try_from(tensor.numel()).is_ok() =>
+            {
+                Ok((rows as usize, columns))
+            }
+            sizes => refuse!(
+                self.op,
+                "{name} is {}; it must be a matrix of fewer than 2^32 elements, whose columns are a positive multiple of {INT8_ROTATED}",
+                shape(sizes)
+            ),
+        }
+    }
+
+    /// The same for an operand.
+    fn operand(self, name: &str, tensor: &TensorRef<'_>) -> Result<(usize, usize)> {
+        let (lines, depth) = self.matrix(name, tensor)?;
+        if depth > LONGEST {
+            refuse!(
+                self.op,
+                "{name} has {depth} columns; it must have at most {LONGEST}"
+            );
+        }
+        Ok((lines, depth))
+    }
+
+    fn half(self, name: &str, tensor: &TensorRef<'_>) -> Result<DType> {
+        match tensor.dtype() {
+            dtype @ (DType::BF16 | DType::F16) => Ok(dtype),
+            other => refuse!(self.op, "{name} is {other}; it must be bfloat16 or float16"),
+        }
+    }
+}
+
+/// The matrix from which an operand is made.
+pub struct Source<'a> {
+    /// A 16-bit matrix, or blocks of GGUF as [n, bytes]. Or else bitsandbytes' codes, scales and table, which the
+    /// table, the scales and the offset of nested scales may follow.
+    pub stored: &'a [TensorRef<'a>],
+    /// Of the blocks of GGUF. It has no codes for any other matrix.
+    pub format: Format<'a>,
+    /// Whether the operand has the matrix's columns as its rows.
+    pub transposed: bool,
+    pub column_scales: Option<TensorRef<'a>>,
+    /// Whether the matrix is divided by its column scales, and not multiplied.
+    pub divides: bool,
+}
+
+/// Writes the codes and the largest magnitude of each line. For a transposed operand, `largest` must begin as zeros.
+pub fn operand(
+    machine: &dyn Machine,
+    source: &Source<'_>,
+    rounded: &TensorMut<'_>,
+    largest: &TensorMut<'_>,
+) -> Result<()> {
+    let check = Checker {
+        op: OPERAND,
+        device: rounded.view().device(),
+    };
+    let (lines, depth) = check.operand("rounded", rounded.view())?;
+    let (rows, columns) = if source.transposed {
+        (depth, lines)
+    } else {
+        (lines, depth)
+    };
+    if !columns.is_multiple_of(INT8_ROTATED) {
+        refuse!(
+            OPERAND,
+            "rounded has {lines} rows; if transposed, they must be a multiple of {INT8_ROTATED}"
+        );
+    }
+    let column_scales = match &source.column_scales {
+        None => null(),
+        Some(_) if source.transposed => refuse!(
+            OPERAND,
+            "column_scales is given; a transposed operand has none"
+        ),
+        Some(scales) => check.vectors("column_scales", scales, DType::BF16, columns)?,
+    };
+
+    let mut params = OperandParams {
+        stored: null(),
+        column_scales,
+        codes: check.vectors("rounded", rounded.view(), DType::U8, lines * depth)?,
+        largest: check.vectors("largest", largest.view(), DType::F32, lines)?,
+        rows: rows as i32,
+        columns: columns as i32,
+        divides: source.divides.into(),
+        measures: 0,
+        four_bits: FourBits::default(),
+        format: BlockFormat::default(),
+    };
+    let reader = describe_stored(check, source, &mut params)?;
+
+    if !source.transposed {
+        let kernel = format!("tsugi_int8_rows_{reader}");
+        let threads = columns.div_ceil(8 * INT8_ROW_ROUNDS).next_multiple_of(32);
+        // SAFETY: the kernel takes OperandParams, whose addresses are those of checked tensors.
+        return unsafe { launch(machine, OPERAND, &kernel, [rows, 1, 1], threads, 0, &params) };
+    }
+
+    let kernel = format!("tsugi_int8_columns_{reader}");
+    let grid = [rows / INT8_ROTATED, columns.div_ceil(INT8_STRIP), 1];
+    let shared = INT8_ROTATED * INT8_STRIP_PITCH * size_of::<f32>();
+    for measures in [1, 0] {
+        params.measures = measures;
+        // SAFETY: as above.
+        unsafe { launch(machine, OPERAND, &kernel, grid, INT8_STRIP, shared, &params)? };
+    }
+    Ok(())
+}
+
+/// Checks the stored matrix and puts it into the parameters. Returns the name of the kernels that read it.
+fn describe_stored(
+    check: Checker,
+    source: &Source<'_>,
+    params: &mut OperandParams,
+) -> Result<&'static str> {
+    let (rows, columns) = (params.rows as usize, params.columns as usize);
+    let numel = rows * columns;
+    match source.stored {
+        [matrix] if source.format.codes.is_empty() => {
+            let dtype = check.half("stored", matrix)?;
+            params.stored = check.vectors("stored", matrix, dtype, numel)?;
+            name(OPERAND, dtype)
+        }
+        [blocks] => {
+            let count = blocks.numel() / blocks.last().max(1);
+            let size = numel / count.max(1);
+            params.format = source.format.checked(OPERAND, blocks, size as i64)?;
+            if count * size != numel || !columns.is_multiple_of(size) {
+                refuse!(
+                    OPERAND,
+                    "stored has {count} blocks; they must fill each of {rows} rows of {columns}"
+                );
+            }
+            params.stored = check.elements("stored", blocks, DType::U8, blocks.numel())?;
+            Ok("blocks")
+        }
+        [codes, scales, table, nested @ ..] if matches!(nested.len(), 0 | 3) => {
+            params.stored = check.address("stored[0]", codes, DType::U8, numel / 2, 4)?;
+            params.four_bits = four_bits(check, numel, scales, table, nested)?;
+            Ok("4bit")
+        }
+        other => refuse!(
+            OPERAND,
+            "stored has {} tensors; it must have 1, 3 or 6",
+            other.len()
+        ),
+    }
+}
+
+fn four_bits(
+    check: Checker,
+    numel: usize,
+    scales: &TensorRef<'_>,
+    table: &TensorRef<'_>,
+    nested: &[TensorRef<'_>],
+) -> Result<FourBits> {
+    let blocks = scales.numel();
+    let Some(block_shift) = (3..=12).find(|shift| numel.div_ceil(1 << shift) == blocks) else {
+        refuse!(
+            OPERAND,
+            "stored[1] has {blocks} scales for {numel} values; a block must have 8 to 4096, a power of 2"
+        );
+    };
+
+    let floats = |name, tensor, numel| check.elements(name, tensor, DType::F32, numel);
+    let of_scales = if nested.is_empty() {
+        DType::F32
+    } else {
+        DType::U8
+    };
+    let mut described = FourBits {
+        scales: check.elements("stored[1]", scales, of_scales, blocks)?,
+        table: floats("stored[2]", table, DECODE_TABLE)?,
+        block_shift,
+        ..FourBits::default()
+    };
+    if let [table, scales, offset] = nested {
+        described.nested_table = floats("stored[3]", table, NESTED)?;
+        described.nested_scales = floats("stored[4]", scales, blocks.div_ceil(NESTED))?;
+        described.offset = floats("stored[5]", offset, 1)?;
+    }
+    Ok(described)
+}
+
+/// The matrix to which a product is added, and the largest magnitudes of its operands.
+pub struct Target<'a> {
+    pub out: TensorMut<'a>,
+    pub x_largest: TensorRef<'a>,
+    pub w_largest: TensorRef<'a>,
+}
+
+impl Target<'_> {
+    /// Returns the checker for the other tensors, the parameters, and the dtype's name.
+    fn checked(&self, op: &'static str) -> Result<(Checker, ResultParams, &'static str)> {
+        let out = self.out.view();
+        let check = Checker {
+            op,
+            device: out.device(),
+        };
+        let (rows, columns) = check.matrix("out", out)?;
+        let dtype = check.half("out", out)?;
+        let params = ResultParams {
+            out: check.vectors("out", out, dtype, rows * columns)?,
+            x_largest: check.elements("x_largest", &self.x_largest, DType::F32, rows)?,
+            w_largest: check.vectors("w_largest", &self.w_largest, DType::F32, columns)?,
+            rows: rows as i32,
+            columns: columns as i32,
+        };
+        Ok((check, params, name(op, dtype)?))
+    }
+}
+
+/// Adds the product of two operands. `tile` is one of [`TILES`].
+pub fn matmul(
+    machine: &dyn Machine,
+    target: &Target<'_>,
+    x: &TensorRef<'_>,
+    w: &TensorRef<'_>,
+    tile: i64,
+) -> Result<()> {
+    let (check, result, dtype) = target.checked(MATMUL)?;
+    let (rows, columns) = (result.rows as usize, result.columns as usize);
+    let (_, depth) = check.operand("x", x)?;
+    let Some(tile) = TILES.into_iter().find(|known| *known as i64 == tile) else {
+        refuse!(MATMUL, "tile is {tile}; it must be one of {TILES:?}");
+    };
+    let params = MatmulParams {
+        result,
+        x: check.vectors("x", x, DType::U8, rows * depth)?,
+        w: check.vectors("w", w, DType::U8, columns * depth)?,
+        depth: depth as i32,
+    };
+
+    let kernel = format!("tsugi_int8_matmul_{dtype}_n{tile}");
+    let grid = [rows.div_ceil(INT8_TILE_ROWS) * columns.div_ceil(tile), 1, 1];
+    let shared = INT8_STAGES * (INT8_TILE_ROWS + tile) * INT8_STEP;
+    // SAFETY: the kernel takes MatmulParams, whose addresses are those of checked tensors.
+    unsafe { launch(machine, MATMUL, &kernel, grid, tile, shared, &params) }
+}
+
+/// Adds a product whose int32 sums another library has computed.
+pub fn scale(machine: &dyn Machine, target: &Target<'_>, sums: &TensorRef<'_>) -> Result<()> {
+    let (check, result, dtype) = target.checked(SCALE)?;
+    let (rows, columns) = (result.rows as usize, result.columns as usize);
+    let sums = check.vectors("sums", sums, DType::I32, rows * columns)?;
+    let params = ScaleParams { result, sums };
+
+    let kernel = format!("tsugi_int8_scale_{dtype}");
+    let grid = [rows, columns.div_ceil(8 * INT8_SCALE_THREADS), 1];
+    // SAFETY: the kernel takes ScaleParams, whose addresses are those of checked tensors.
+    unsafe {
+        launch(
+            machine,
+            SCALE,
+            &kernel,
+            grid,
+            INT8_SCALE_THREADS,
+            0,
+            &params,
+        )
+    }
+}
+
+/// Mirrors the struct in `kernels/int8_operand.cu`, as does the next.
+#[repr(C)]
+#[derive(Default)]
+struct FourBits {
+    scales: *const c_void,
+    table: *const c_void,
+    nested_table: *const c_void,
+    nested_scales: *const c_void,
+    offset: *const c_void,
+    block_shift: i32,
+}
+
+#[repr(C)]
+struct OperandParams {
+    stored: *const c_void,
+    column_scales: *const c_void,
+    codes: *const c_void,
+    largest: *const c_void,
+    rows: i32,
+    columns: i32,
+    divides: i32,
+    measures: i32,
+    four_bits: FourBits,
+    format: BlockFormat,
+}
+
+/// Mirrors the struct in `kernels/int8_result.cuh`.
+#[repr(C)]
+struct ResultParams {
+    out: *const c_void,
+    x_largest: *const c_void,
+    w_largest: *const c_void,
+    rows: i32,
+    columns: i32,
+}
+
+/// Mirrors the struct in `kernels/int8_matmul.cu`.
+#[repr(C)]
+struct MatmulParams {
+    result: ResultParams,
+    x: *const c_void,
+    w: *const c_void,
+    depth: i32,
+}
+
+/// Mirrors the struct in `kernels/int8_scale.cu`.
+#[repr(C)]
+struct ScaleParams {
+    result: ResultParams,
+    sums: *const c_void,
+}
+
+const _: () = assert!(size_of::<OperandParams>() == 504);
+const _: () = assert!(size_of::<MatmulParams>() == 56);
+const _: () = assert!(size_of::<ScaleParams>() == 40);
