@@ -1,5 +1,7 @@
 """Whole steps on CUDA are as close to float32 as PEFT's, and do not make the host wait."""
 
+from collections import Counter
+
 import pytest
 import torch
 
@@ -22,7 +24,7 @@ from tsugi_kpool.backend.lora import linear, matmuls
 from tsugi_kpool.backend.rewrites import reading
 from tsugi_kpool.backend.rewrites.base import lengths
 from tsugi_kpool.backend.rewrites.head import loss
-from tsugi_kpool.backend.rewrites.layers import attention, norm
+from tsugi_kpool.backend.rewrites.layers import attention, cudnn, norm
 from tsugi_kpool.backend.rewrites.probing.trainers import TrainerStep
 from tsugi_kpool.ops import varlen
 
@@ -238,6 +240,26 @@ def test_packing_gives_cudnn_no_new_shape(rows, dropout):
     for batch in batches:
         loss_and_gradients(model, batch)
     assert len(calls.cudnn_plans()) == 1 and report.packed_share < 1 and torch.backends.cuda.cudnn_sdp_enabled()
+
+
+@only_as(90)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_long_rows_that_recur_get_cudnn_where_new_shapes_avoid_it(is_allowed, monkeypatch, request):
+    for name, value in dict(_LONG_ROW=100, _RECURRENCES=2, _MOST_PLANS=1, _passes=Counter()).items():
+        monkeypatch.setattr(cudnn, name, value)
+    torch.backends.cuda.enable_cudnn_sdp(is_allowed)
+    request.addfinalizer(lambda: torch.backends.cuda.enable_cudnn_sdp(True))
+    model, _ = Step(fields=dict(num_hidden_layers=1), checkpointing="plain").models()
+    use_backend(model, **LEAN, graphs=False)
+
+    plans, results = [], []
+    with cudnn.avoiding():
+        for length in (90, 90, 140, 140, 120, 120):
+            batch = {name: value[:, :length] for name, value in batch_of("one").items()}
+            results.append(loss_and_gradients(model, batch))
+            plans.append(len(calls.cudnn_plans()))
+    assert plans == [0, 0, 0, *[is_allowed] * 3] and worst_error(results[3], results[2]) < 0.03
 
 
 @once_as(75, 80)

@@ -19,7 +19,7 @@ from ...backend import use_backend
 from ...backend.core.calls import CALLS
 from ...backend.frozen import quantized
 from ...backend.rewrites.backbones import find_backbones
-from ...backend.rewrites.layers.attention import without_cudnn
+from ...backend.rewrites.layers import cudnn
 from ...data.rows.report import counted
 from ...ops.selftest import dtype_name
 from ...util.warn import warn_user
@@ -132,9 +132,9 @@ def load_adapter(base: Any, adapter: str, **arguments: Any) -> Any:
 def fast_matmuls() -> Iterator[None]:
     """Let float32 models use the int16 GEMM, or TF32 on a GPU, and use no more threads than a CPU quota allows.
 
-    Nearly every pass has a new shape, so attention avoids cuDNN.
+    Nearly every pass has a new shape, so attention avoids cuDNN, except for long rows that recur.
     """
-    with without_cudnn(), contextlib.ExitStack() as stack:
+    with cudnn.avoiding(), contextlib.ExitStack() as stack:
         stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
         torch.set_float32_matmul_precision("high")
 

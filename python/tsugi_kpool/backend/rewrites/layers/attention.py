@@ -5,10 +5,9 @@ Otherwise it is gathered into rows for torch. Where the CPU emulates 16-bit arit
 about 7 times as long as in float32, so its attention then runs in float32.
 """
 
-import contextlib
 import functools
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -30,7 +29,7 @@ from ..probing.evidence import Candidate
 from ..probing.probe import Mismatch, functions_agree, noise, run_probe
 from ..probing.provenance import foreign_function, functions_of
 from ..probing.survey import registered_functions
-from . import cpu_attention
+from . import cpu_attention, cudnn
 
 NAME = "attention"
 #: The attribute of a twin's layer that holds a function to call in place of attention (``packing/masks.py``).
@@ -282,23 +281,10 @@ def _packed(call: _Call, layout: Layout, states: Sequence[Tensor]) -> Tensor:
 
     def by_torch(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
         key, value = _with_heads(query, key, value) if mask is None else (key, value)
-        has_new_shape = query.is_cuda and [len(query), query.shape[2]] != [*layout.source.shape]
-        with without_cudnn() if has_new_shape else contextlib.nullcontext():
+        with cudnn.for_rows(query, layout):
             return call.by_torch(query, key, value, mask)
 
     return in_rows(by_torch, states, layout, call.options)
-
-
-@contextlib.contextmanager
-def without_cudnn() -> Iterator[None]:
-    """From sm_90, torch prefers cuDNN's attention, which takes up to a second to build a plan for each new shape."""
-    backends = torch.backends.cuda
-    before = backends.cudnn_sdp_enabled()
-    backends.enable_cudnn_sdp(before and not backends.math_sdp_enabled())  # the caller may allow no other kernel
-    try:
-        yield
-    finally:
-        backends.enable_cudnn_sdp(before)
 
 
 def _on_packed_row(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | Refusal:
