@@ -80,18 +80,29 @@ template <class T>
 TSUGI_DEVICE void add_sums(const Int8Result& result, int first_row, int first_column, const int (&sums)[4][8][4]) {
   if (first_column >= result.columns) return;
   const int lane = threadIdx.x % 32;
+  const auto row_of = [&](int part) { return first_row + 8 * part + lane / 4; };
 
 #pragma unroll
   for (int half = 0; half < 2; ++half) {
+    // All loads come before the first store, so that their latencies overlap.
     const int column = first_column + 32 * half + lane % 4 * 8;
     const Eight<float> of_columns = load_eight(result.w_largest + column, 8, true);
+    Eight<T> before[8];
+    float of_rows[8];
+#pragma unroll
+    for (int part = 0; part < 8; ++part) {
+      if (row_of(part) >= result.rows) continue;
+      before[part] = load_eight(result.at<T>(row_of(part), column), 8, true);
+      of_rows[part] = result.x_largest[row_of(part)];
+    }
+
 #pragma unroll
     for (int part = 0; part < 8; ++part) {
       int eight[8];
 #pragma unroll
       for (int i = 0; i < 8; ++i) eight[i] = sums[part / 2][4 * half + i / 2][part % 2 * 2 + i % 2];
-      const int row = first_row + 8 * part + lane / 4;
-      if (row < result.rows) result.add<T>(row, column, of_columns, eight);
+      if (row_of(part) < result.rows)
+        result.store(row_of(part), column, eight, before[part], of_rows[part], of_columns);
     }
   }
 }

@@ -194,7 +194,8 @@ TSUGI_DEVICE void int8_rows(const Int8OperandParams& p) {
 #pragma unroll
   for (int round = 0; round < INT8_ROW_ROUNDS; ++round) {
     const uint64_t low = four_codes(values[round], factor), high = four_codes(values[round] + 4, factor);
-    if (column_of(round) < p.columns) *reinterpret_cast<uint64_t*>(p.codes + start + column_of(round)) = low | high << 32;
+    if (column_of(round) < p.columns)
+      *reinterpret_cast<uint64_t*>(p.codes + start + column_of(round)) = low | high << 32;
   }
 }
 

@@ -11,18 +11,21 @@ struct Int8Result {
   const float* w_largest;
   int rows, columns;
 
-  // `of_columns` is 8 values of w_largest.
   template <class T>
-  TSUGI_DEVICE void add(int row, int column, const Eight<float>& of_columns, const int (&sums)[8]) const {
-    T* at = static_cast<T*>(out) + static_cast<size_t>(row) * columns + column;
-    const Eight<T> before = load_eight(at, 8, true);
-    const float of_row = x_largest[row] * (1.0f / (127 * 127));
+  TSUGI_DEVICE T* at(int row, int column) const {
+    return static_cast<T*>(out) + static_cast<size_t>(row) * columns + column;
+  }
 
+  // Stores 8 values. The caller has loaded what they are added to, and the largest values of their operands.
+  template <class T>
+  TSUGI_DEVICE void store(int row, int column, const int (&sums)[8], const Eight<T>& before, float of_row,
+                          const Eight<float>& of_columns) const {
+    const float scale = of_row * (1.0f / (127 * 127));
     float values[8];
 #pragma unroll
     for (int i = 0; i < 8; ++i)
-      values[i] = static_cast<float>(sums[i]) * get_element(of_columns, i) * of_row + get_element(before, i);
-    store_eight(at, pack_eight<T>(values), 8, true);
+      values[i] = static_cast<float>(sums[i]) * get_element(of_columns, i) * scale + get_element(before, i);
+    store_eight(at<T>(row, column), pack_eight<T>(values), 8, true);
   }
 };
 

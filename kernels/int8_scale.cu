@@ -22,7 +22,10 @@ TSUGI_DEVICE void int8_scale(const Int8ScaleParams& p) {
   int sums[8];
 #pragma unroll
   for (int i = 0; i < 8; ++i) sums[i] = static_cast<int>(eight.word32(i));
-  p.result.add<T>(row, column, load_eight(p.result.w_largest + column, 8, true), sums);
+
+  const Int8Result& result = p.result;
+  const Eight<T> before = load_eight(result.at<T>(row, column), 8, true);
+  result.store(row, column, sums, before, result.x_largest[row], load_eight(result.w_largest + column, 8, true));
 }
 
 }  // namespace tsugi

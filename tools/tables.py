@@ -287,7 +287,7 @@ def step_cost_table() -> str:
         "liger": "Liger-Kernel",
         "no-pad": "padding-free PEFT",
         "python": "pure Python build",
-        "train": "as in `train`",
+        "train": "as in `train`, without int8",
     }
     rows = []
     for label, (workload, gpu) in GPU_STEPS.items():
@@ -297,6 +297,20 @@ def step_cost_table() -> str:
         )
         rows.append([label, *(f"{unfused / ms:.2f}" if ms else "not modelled" for ms in others)])
     return table(["Speedup over unfused PEFT, 8,192 tokens", *contenders.values()], rows)
+
+
+def int8_cost_table() -> str:
+    runs = json.loads((RESULTS / "layers" / "step-cost-int8.json").read_text())["rows"]
+    times_ms = {(run["workload"], gpu, run["contender"]): ms for run in runs for gpu, ms in run["device_ms"].items()}
+    gpus = {"T4": "T4", "4090": "RTX 4090", "A100": "A100", "H100": "H100"}
+    rows = []
+    for workload in dict.fromkeys(run["workload"] for run in runs):
+        model, weights, tokens, *options = workload.split(",")
+        label = ", ".join([model, "NF4" if weights == "nf4" else "16 bits", f"{int(tokens):,} tokens", *options])
+        rows.append(
+            [label, *(f"{times_ms[workload, gpu, 'train'] / times_ms[workload, gpu, 'int8']:.2f}" for gpu in gpus)]
+        )
+    return table(["Estimated speedup of int8", *gpus.values()], rows)
 
 
 def operators_table() -> str:
@@ -349,6 +363,7 @@ def tables() -> Iterator[tuple[Path, str]]:
     yield ROOT / "docs" / "engines.md", gguf_families_table()
     yield ROOT / "docs" / "kernels.md", step_cost_table()
     yield ROOT / "docs" / "kernels.md", graphs_table()
+    yield ROOT / "docs" / "kernels.md", int8_cost_table()
     yield ROOT / "docs" / "precision.md", gradients.table(read_lines("layers/gradients-zen3.jsonl"))
     yield ROOT / "docs" / "operators.md", operators_table()
     yield ROOT / "docs" / "benchmark.md", trainer_table()

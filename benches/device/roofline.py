@@ -21,21 +21,32 @@ class Gpu(NamedTuple):
     pcie_gb_s: float
 
 
-def _rates(*tflop_s: float) -> dict[str, float]:
-    """The adapters' kernels use the same instructions of the tensor cores as FlashAttention does."""
+def _rates(*tflop_s: float, int8_gain: int = 2) -> dict[str, float]:
+    """The adapters' kernels use the same instructions of the tensor cores as FlashAttention does.
+
+    int8 is assumed to reach the same share of its peak as 16 bits do.
+    """
     rates = dict(zip(("gemm", "gemm32", "flash", "efficient"), tflop_s))
-    return rates | {"adapter": rates["flash"]}
+    return rates | {"adapter": rates["flash"], "int8": int8_gain * rates["gemm"]}
 
 
 GPUS = {
     "T4": Gpu(75, _rates(28, 4.5, 11, 11), 320, 4, 12),
-    "4090": Gpu(80, _rates(160, 50, 140, 75), 1008, 72, 24),
+    "4090": Gpu(80, _rates(160, 50, 140, 75, int8_gain=4), 1008, 72, 24),
     "A100": Gpu(80, _rates(245, 18, 175, 85), 2039, 40, 24),
     "H100": Gpu(80, _rates(680, 48, 330, 150), 3350, 50, 48),
 }
 #: The share of the peak bandwidth, by kind of kernel. "strided" is torch's elementwise kernel without vector accesses.
 _SHARES = dict(
-    plain=0.85, flash=0.85, efficient=0.85, strided=0.55, gemm=0.75, gemm32=0.75, adapter=0.75, dequantize=0.6
+    plain=0.85,
+    flash=0.85,
+    efficient=0.85,
+    strided=0.55,
+    gemm=0.75,
+    gemm32=0.75,
+    adapter=0.75,
+    dequantize=0.6,
+    int8=0.75,
 )
 #: The seconds between two kernels on the device.
 _GAP_S = 2e-6
@@ -89,19 +100,19 @@ def costs_of(op: OpOverload, arguments: Arguments, result: object, launches: int
         yield from _lora(arguments, size, launches)
         yield Cost("adapter", 0, 2 * scratch)  # which is written and read
         yield Cost("adapter", 0, _idle_bytes(arguments) if "experts_backward" in name else 0)
+    elif "int8" in name or name == "_int_mm":
+        yield from _int8(name, arguments, size, launches)
     elif op.namespace == "tsugi":
         yield Cost("plain", launches, size + bytes_of(arguments.get("logits")))  # which are read twice
     elif name == "gemm_4bit":
-        (outputs, inputs), x = arguments["shapeB"], arguments["A"]
-        yield Cost("dequantize", launches - 1, 2.7 * outputs * inputs * (launches > 1))
-        yield from _matmul(x.numel() // inputs, outputs, inputs, x.itemsize, False)
+        yield from _gemm_4bit(arguments, size, launches)
     elif op.namespace == "bitsandbytes":
         yield Cost("dequantize", launches, size)
     elif name in ("mm", "addmm", "addmm_"):
         x, y = given[-2:]
         yield from _matmul(len(x), y.shape[1], len(y), x.itemsize, name != "mm" and arguments.get("beta", 1) != 0)
-        if launches > 1:  # addmm first copies its addend
-            yield Cost("plain", launches - 1, 2 * bytes_of(x if name == "mm" else made))
+        copied = bytes_of(x if name == "mm" else made) * (launches > 1)  # addmm first copies its addend
+        yield Cost("plain", launches - 1, 2 * copied)
     elif name in ("copy_", "_to_copy") and given[-1].device != made[0].device:
         yield Cost("PCIe", launches, made[0].nbytes)
     elif name in ("bmm", "baddbmm", "_grouped_mm"):
@@ -121,6 +132,33 @@ def _matmul(m: int, n: int, k: int, itemsize: int, accumulates: bool) -> Iterato
     yield Cost(_gemm(itemsize), 1, itemsize * (m * k + k * n + m * n * (1 + accumulates)), 2 * m * n * k)
     if accumulates and min(m, n, k) > _MAX_RANK:  # as in tools/kernel_model.py, a third of that read is not hidden
         yield Cost("plain", 0, 0.35 * m * n * itemsize)
+
+
+def _gemm_4bit(arguments: Arguments, size: int, launches: int) -> Iterator[Cost]:
+    """For a few rows, one kernel of bitsandbytes reads the codes. Otherwise it decodes the weight first."""
+    (outputs, inputs), x = arguments["shapeB"], arguments["A"]
+    if launches == 1:
+        yield Cost("dequantize", 1, size, 2 * x.numel() * outputs)
+        return
+    yield Cost("dequantize", launches - 1, 2.7 * outputs * inputs)
+    yield from _matmul(x.numel() // inputs, outputs, inputs, x.itemsize, False)
+
+
+def _int8(name: str, arguments: Arguments, size: int, launches: int) -> Iterator[Cost]:
+    """A result that is added to is read too, and so is a matrix whose columns are measured first."""
+    if name == "_int8_operand_":
+        is_plain = not arguments["transposed"] and arguments["stored"][0].is_floating_point()
+        yield Cost(
+            "plain" if is_plain else "dequantize", launches, size + (launches - 1) * bytes_of(arguments["stored"])
+        )
+    elif name == "_int8_scale_":
+        yield Cost("plain", launches, size + bytes_of(arguments["out"]))
+    elif name == "_int_mm":
+        yield Cost("int8", launches, size, 2 * arguments["self"].numel() * arguments["mat2"].shape[1])
+    else:
+        out = arguments["out"]
+        yield Cost("int8", launches, size + out.nbytes, 2 * arguments["x"].numel() * out.shape[1])
+        yield Cost("plain", 0, 0.35 * out.nbytes)  # as in _matmul
 
 
 def _lora(arguments: Arguments, size: int, launches: int) -> Iterator[Cost]:
@@ -177,6 +215,8 @@ def _other(name: str, arguments: Arguments, given: list[Tensor], made: list[Tens
         size = bytes_of(made) * len(arguments["index"]) // len(made[0])
     elif name == "slice_backward":
         size += bytes_of(given)
+    elif name == "index_add_":
+        size = 3 * bytes_of(arguments["source"])
     elif name == "index_add":
         size += 2 * bytes_of(arguments["source"])
     elif "softmax" in name and given[0].shape[-1] > 2**14:  # such rows are read again from memory

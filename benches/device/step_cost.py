@@ -51,6 +51,7 @@ def estimates(names: Sequence[str], contenders: Sequence[str], rounds: int) -> I
     major, minor = torch.cuda.get_device_capability()
     gpus = [name for name, gpu in GPUS.items() if gpu.capability == 10 * major + minor]
     stand_in.pass_self_tests()
+    stand_in.pass_int8_probe()
     gc.disable()  # so that no contender pays for another's garbage
 
     for name in names:

@@ -50,11 +50,12 @@ CONTENDERS = {
     "no-pad": "hub on one row without padding, with FlashAttention's variable-length call, as with TRL's padding_free",
     "ours": "use_backend(model)",
     "hub+ours": "use_backend(model) beside the Hub's kernels",
-    "train": "use_backend(model, packing=True, logits=False), as in train",
+    "train": "use_backend(model, packing=True, logits=False), as in train, with the frozen matmuls in 16 bits",
+    "int8": "train with int8 from 1,024 tokens on, as by default",
     "addmm": "train with the fallback of the LoRA kernels: torch's matmuls, and PEFT for experts",
     "python": "train without this package's kernels, as in the pure Python build",
 }
-OURS = ("ours", "hub+ours", "train", "addmm", "python")
+OURS = ("ours", "hub+ours", "train", "int8", "addmm", "python")
 NO_KERNELS = "this build has no kernels"
 _RANKS = {"rank32": 32, "rank64": 64, "rank256": 256}
 _OPTIONS = ("checkpointing", "offloading", "dropout", *_RANKS)
@@ -173,10 +174,10 @@ def prepare(model: PeftModel, contender: str) -> BackendReport | None:
         return None
 
     # The estimates are of eager steps. graphs.py has the host's time with graphs.
-    use = functools.partial(use_backend, model, graphs=False)
+    use = functools.partial(use_backend, model, graphs=False, int8="auto" if contender == "int8" else "off")
     if contender in ("addmm", "python"):  # which leave experts to PEFT
         return use(packing=True, logits=False)
-    return use("tsugi", packing=True, logits=False) if contender == "train" else use("tsugi")
+    return use("tsugi", packing=True, logits=False) if contender in ("train", "int8") else use("tsugi")
 
 
 @contextlib.contextmanager

@@ -208,6 +208,8 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
             exact.load_state_dict(adapters_of(model), strict=False)
             loss = evaluate(exact, held_out, options.task)
             kept, error = share_kept(before - loss, before - best)
+            if options.device == "cuda" and setting == "trainer" and "with int8" not in str(report):
+                raise SystemExit(f"no layer has used int8:\n{report}")
             chosen = "; ".join(map(": ".join, report.precisions))
             yield {
                 "seed": seed,

@@ -16,7 +16,7 @@ import kernel_model
 import machine_code
 
 from benches.device import roofline, trace
-from tsugi_kpool.ops import selftest_families, selftest_times
+from tsugi_kpool.ops import selftest_families, selftest_int8, selftest_times
 
 GPU = sys.argv[1]
 DEVICE = kernel_model.DEVICES[GPU]
@@ -40,5 +40,8 @@ selftest_times._seconds, selftest_times._ROUNDS = seconds, 1
 selftest_families._check_results = lambda *_: selftest_families.Verdict(None, lasting=True)
 device, families = torch.device("cuda", 0), selftest_families.FAMILIES
 times = {path: others for family in families for path, *others in selftest_families.time_family(device, family)}
-slower = [path for family in families for path in selftest_families.run_family(device, family).slower]
-print(json.dumps([times, slower]))
+others = families.keys() - {selftest_int8.INT8}
+slower = [path for family in others for path in selftest_families.run_family(device, family).slower]
+
+selftest_int8.WIDTHS, selftest_int8.TOKENS = (4096,), (256, 4096)
+print(json.dumps([times, slower, [*selftest_int8.slower_paths(device)]]))

@@ -79,8 +79,10 @@ STEPS = {
     "GGUF": Step(fields=SMALL, weights=("Q8_0", "Q4_0", "MXFP4", "Q5_1")),
     "biases and prefixes": Step("qwen2", fields=SMALL, rows="prefixes"),
     "rank 64": Step(fields=SMALL, lora=dict(r=64)),
+    "without autocast": Step("qwen2", fields=SMALL, autocast=False),
+    "NF4 with trained biases": Step(fields=SMALL, weights="nf4", lora=dict(lora_bias=True)),
     "float16": Step("qwen3", fields=SMALL, dtype=torch.float16, autocast=torch.float16, rows="documents"),
-    "padded on the left": Step("gemma3_text", fields=SMALL, options=dict(logits=False, packing=False), rows="left"),
+    "padded": Step("gemma3_text", fields=SMALL, options=dict(logits=False, packing=False)),
     "joined projections": Step("phi3", fields=SMALL),
     "MLP in slices": Step(fields=SMALL, checkpointing="plain", is_large=True),
 }
@@ -97,6 +99,7 @@ def test_a_step_in_int8_is_close_to_one_in_16_bits_and_never_waits(name):
         waits = calls.waits_in_mid_step()
         assert not has_called("int8")
 
+        use_backend(model, "peft")  # for new counters
         report = use_backend(model, **step.options, int8="auto", graphs=False)
         loss_and_gradients(model, batch, step.autocast)  # which runs the probe
         with int8_calls() as found:
@@ -105,6 +108,7 @@ def test_a_step_in_int8_is_close_to_one_in_16_bits_and_never_waits(name):
     ((int8, reason),) = report.precisions
     assert int8 == "all" and re.search(r"in (\d) of \1 layers .* by \d\.\d\d millinats", reason), reason
     assert f"int8: all, because {reason} (x2)" in str(report)
+    assert {route.endswith("with int8") for route in re.search("routes: (.*)", str(report))[1].split(", ")} == {True}
     assert min(directions(found)) >= 3 and calls.waits_in_mid_step() <= waits
     assert 0.005 < worst_error(ours, wanted) < 0.12
 

@@ -26,7 +26,7 @@ needs_kernels = pytest.mark.skipif(not _native.build_info()["cuda_kernels"], rea
 def test_built_kernels_match_launched_kernels_for_each_architecture():
     built = [(name, architecture) for name, architecture, *_ in _native.kernel_resources()]
     names = _native.kernel_names()
-    on_a_t4 = [(name, "sm_75") for name in names if not name.startswith("tsugi_lora_")]
+    on_a_t4 = [(name, "sm_75") for name in names if not name.startswith(("tsugi_lora_", "tsugi_int8_matmul"))]
     assert sorted(built) == sorted([*on_a_t4, *((name, arch) for name in names for arch in ("sm_80", "sm_90"))])
 
 

@@ -102,9 +102,10 @@ def test_with_estimated_times_the_self_test_keeps_the_kernels(tmp_path, gpu, cap
         [sys.executable, HERE / "benchmarks/modelled_clock.py", gpu], env=environment, text=True
     )
 
-    times, slower = json.loads(output.splitlines()[-1])
+    times, slower, of_int8 = json.loads(output.splitlines()[-1])
     print(times)
     assert len(times) == 13 and not slower
+    assert {path.split()[-2] for path in of_int8 if "tiles" in path and "16 bits" in path} == {"256"}
     assert all(2e-5 < ours < by_torch for path, (ours, by_torch) in times.items() if "bfloat16" in path)
 
 

@@ -9,7 +9,9 @@ from tsugi_kpool.ops import selftest_families
 from tsugi_kpool.ops.selftest_cases import Verdict
 
 CPU = torch.device("cpu")
-FAMILIES = [family for family in selftest_families.CASES if family not in ("attention", "GGUF")]  # see tests/gpu
+FAMILIES = [
+    family for family in selftest_families.CASES if family not in ("attention", "GGUF", "int8")
+]  # see tests/gpu
 
 
 @pytest.mark.parametrize("family", FAMILIES)

@@ -73,7 +73,7 @@ def use_backend(
             model, pass it again. False frees the copies.
         int8: Overrides ``TSUGI_KPOOL_INT8`` until it is given again. ``"auto"`` chooses by the loss. ``"backward"``
             or True computes input gradients in int8 under any loss, ``"all"`` also any forward pass, and ``"off"`` or
-            False nothing.
+            False nothing. A GPU uses int8 only in a training pass that returns nothing but a cross entropy.
         graphs: By default, a packed training pass on CUDA is replayed as a CUDA graph where the GPU would otherwise wait
             for the host. False turns that off and frees the graphs, until it is given again.
 

@@ -4,12 +4,14 @@ The LoRA operators first write the adapters' term in 16 bits, and the matmul add
 is made from the stored one for each matmul. So it takes no lasting memory, and follows any change of the weight.
 """
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.autograd.function import FunctionCtx
 
-from .autograd import native, overload
+from .autograd import eager_apply, must_be_composed, native, overload
 from .frozen import FrozenWeight, Stored
 from .int8 import OnGpu
 
@@ -45,6 +47,46 @@ def fits(tokens: int, outputs: int, inputs: int) -> bool:
     widest = max(outputs, inputs)
     has_widths = outputs % _MULTIPLE == inputs % _MULTIPLE == 0 and widest <= _LONGEST
     return has_widths and tokens >= _FEWEST_ROWS and tokens * widest < _MOST_ELEMENTS
+
+
+class _Context(FunctionCtx):
+    saved_tensors: tuple[Tensor | None]
+    needs_input_grad: tuple[bool, ...]
+    restore_weight: Callable[[Tensor | None], FrozenWeight]
+    how: OnGpu
+    shape: torch.Size
+
+
+class _Linear(torch.autograd.Function):
+    """``rows W^T + bias``, for a layer whose adapters torch differentiates."""
+
+    @staticmethod
+    def forward(
+        ctx: _Context, rows: Tensor, bias: Tensor | None, weight: FrozenWeight, how: OnGpu, outputs: int
+    ) -> Tensor:
+        tensor, ctx.restore_weight = weight.saved()
+        ctx.save_for_backward(tensor)  # type: ignore[arg-type]
+        ctx.how, ctx.shape = how, rows.shape
+        if how.column_scales is None:
+            return weight.forward(rows, bias)
+
+        y = rows.new_zeros(len(rows), outputs) if bias is None else bias.to(rows.dtype).repeat(len(rows), 1)
+        native(add_matmul, y, rows, weight, how, False)
+        return y
+
+    @staticmethod
+    def backward(ctx: _Context, grad: Tensor) -> tuple[Tensor | None, ...]:
+        needs_x, needs_bias, *_ = ctx.needs_input_grad
+        weight, dx = ctx.restore_weight(*ctx.saved_tensors), None
+        if needs_x and ctx.how.in_backward and not must_be_composed(grad, None):
+            dx = grad.new_zeros(ctx.shape)
+            native(add_matmul, dx, grad, weight, ctx.how, True)
+        elif needs_x:
+            dx = weight.backward(grad)
+        return dx, grad.sum(0) if needs_bias else None, None, None, None
+
+
+linear = eager_apply(_Linear)
 
 
 def add_matmul(

@@ -34,6 +34,7 @@ CONTROLS = {
     "index": (r"sync\.idx", "sync.bfly"),
     "ballot": (r"(vote\.sync\.ballot\.b32\s+)(%\w+)([^;]+;)", r"\1\2\3 shl.b32 \2, \2, 1;"),
     "atomic": (r"atom\.(shared|global)\S*add\.u32\s+%\w+,\s*(\[[^\]]+\])", r"st.\1.u32 \2"),
+    "maximum": (r"(atom\.global\S*)max\.u32", r"\1add.u32"),
     "sign": (r"(prmt\.b32[^;]+0x)([89ab])\2\2([0-3])", r"\g<1>444\3"),
     "carry": (r"addc\.cc\.s64", "add.s64"),
 }
@@ -51,13 +52,13 @@ class Kernel(NamedTuple):
 @triton.jit
 def product(given, out, DEPTH: tl.constexpr, STEP: tl.constexpr, TURNS_A: tl.constexpr, TURNS_B: tl.constexpr):
     side, step = tl.arange(0, 64), tl.arange(0, STEP)
-    total = tl.zeros((64, 64), tl.float64 if given.dtype.element_ty == tl.float64 else tl.float32)
+    total = tl.zeros((64, 64), tl.float32 if out.dtype.element_ty.primitive_bitwidth == 16 else out.dtype.element_ty)
     for start in range(0, DEPTH, STEP):
         inner = start + step
         a_at = inner[None, :] * 64 + side[:, None] if TURNS_A else side[:, None] * DEPTH + inner[None, :]
         b_at = side[None, :] * DEPTH + inner[:, None] if TURNS_B else inner[:, None] * 64 + side[None, :]
-        a = tl.load(given + a_at, inner[None, :] < DEPTH, 0.0)
-        b = tl.load(given + 64 * DEPTH + b_at, inner[:, None] < DEPTH, 0.0)
+        a = tl.load(given + a_at, inner[None, :] < DEPTH, 0)
+        b = tl.load(given + 64 * DEPTH + b_at, inner[:, None] < DEPTH, 0)
         total = tl.dot(a, b, total, out_dtype=total.dtype)
     tl.store(out + side[:, None] * 64 + side[None, :], total)
 
@@ -79,6 +80,12 @@ def counts(given, out):
 
 
 @triton.jit
+def largest(given, out):
+    values = tl.load(given + tl.arange(0, 512))
+    tl.atomic_max(out + (values & 31), values, sem="relaxed")
+
+
+@triton.jit
 def widened(given, out):
     at = tl.arange(0, 512)
     tl.store(out + at, tl.load(given + at).to(tl.int32))
@@ -92,6 +99,7 @@ def respelled(ptx: str, entry: str) -> str:
     body = re.sub(r"\[\w+_param_(\d)\]", lambda match: f"[kernel_param_0+{8 * int(match[1])}]", body)
     body = re.sub(r"\[[^\]]*\]", lambda match: match[0].replace(" ", ""), body)
     body = body.replace("], 0x10", "], 16").replace("::cta", "").replace("ballot.sync", "sync.ballot")
+    body = body.replace(".satfinite", "")  # no sum overflows
     body = re.sub(r"mov\.u32 (%\w+), %lanemask_ge", r"shl.b32 \1, -1, %laneid", body)
     return f".extern .shared .align 16 .b8 global_smem[];\n.entry kernel(.param .b8 kernel_param_0[32])\n{{{body}\n}}"
 
@@ -127,6 +135,10 @@ def products():
         name = f"product-{dtype}-{out}-{turns_a:d}{turns_b:d}"
         yield of_triton(name, product, (dtype, out), given, rounded(a @ b, out), **constants)
 
+    a, b = draw.integers(-128, 128, (2, SIDE, DEPTH), dtype=np.int8)
+    constants = dict(DEPTH=DEPTH, STEP=64, TURNS_A=False, TURNS_B=True)
+    yield of_triton("product-i8", product, ("i8", "i32"), np.stack([a, b]), a.astype(np.int32) @ b.T, **constants)
+
 
 def reductions():
     values = draw.integers(-64, 64, (SIDE, SIDE)).astype(np.float32)
@@ -135,6 +147,10 @@ def reductions():
     bins = draw.integers(32, size=512, dtype=np.int32)
     for function in histogram, counts:
         yield of_triton(function.__name__, function, ("i32", "i32"), bins, np.bincount(bins).astype(np.int32))
+
+    words = draw.integers(2**32, size=512, dtype=np.uint32)
+    greatest = np.array([words[words % 32 == rest].max() for rest in range(32)])
+    yield of_triton("largest", largest, ("u32", "u32"), words, greatest)
 
     small = draw.integers(-128, 128, 512, dtype=np.int8)
     yield of_triton("widened", widened, ("i8", "i32"), small, small.astype(np.int32))

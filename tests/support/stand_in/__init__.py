@@ -12,6 +12,7 @@ import itertools
 import os
 import subprocess
 import sys
+import weakref
 from pathlib import Path
 
 HERE = Path(__file__).parent
@@ -57,7 +58,7 @@ def environment(folder: Path, driver: str = "", runtime: str = "", counts: bool 
 def pass_self_tests() -> None:
     """Give the mock devices the verdicts of real ones, whose self-test computes in a subprocess.
 
-    By the roofline, int8 pays from about 1,024 tokens on.
+    int8 is taken to pay from 1,024 tokens on.
     """
     import torch
 
@@ -72,6 +73,25 @@ def pass_self_tests() -> None:
             selftest_int8.methods_on(device), (False, True), selftest_int8.WIDTHS, (256, 512)
         ):
             selftest._slower[device, selftest_int8.path_name(*size)] = "the stand-in says so"
+
+
+def pass_int8_probe() -> None:
+    """Admit every layer to int8, where no kernel computes. Layers of one input share their scales, as usual."""
+    import torch
+
+    from tsugi_kpool.backend.frozen import precision
+    from tsugi_kpool.backend.rewrites import int8_forward
+    from tsugi_kpool.backend.rewrites.probing.calibration import Calibration
+
+    def calibrate(model: torch.nn.Module, *_: object) -> Calibration:
+        layers = [each for each in model.modules() if isinstance(each, torch.nn.Linear)]
+        widths = {each.in_features for each in layers}
+        scales = {width: torch.ones(width, dtype=torch.bfloat16, device=model.device) for width in widths}
+        of_layers = weakref.WeakKeyDictionary({each: scales[each.in_features] for each in layers})
+        return Calibration(of_layers, weakref.WeakSet(), 0.0)
+
+    int8_forward.calibrate = calibrate
+    precision._use_if = lambda _: precision.Use.CROSS_ENTROPY  # the loss's gradient has no value
 
 
 class Driver:

@@ -40,8 +40,8 @@ def check_backend(
     model. A new adapter's zero B gets random values. The backends draw different dropout masks, so they are compared
     with all rates at zero. The step with dropout is then compared with finite differences of its own loss, with a pass
     without gradients, and with its recomputation under gradient checkpointing.
-    On the CPU, each integer GEMM and the sampled output layer are compared with float32 on their own operands. All
-    this takes as long as 10 to 25 steps.
+    Each integer GEMM and the sampled output layer are compared with float32 on their own operands. All this
+    takes as long as 10 to 25 steps.
 
     The model's backend, parameters, gradients, buffers and modes, and the state of the random generators, stay as they
     were. Call it before wrapping the model in DDP or passing it to ``attach``, whose hooks would see these passes.

@@ -14,7 +14,7 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 
 from ... import ops
-from ...ops import lora, selftest
+from ...ops import int8_matmul, lora, selftest
 from ...ops.frozen import Precision
 from ...ops.int8 import OnGpu
 from ...ops.lora import KERNELS, Group, Layer
@@ -154,7 +154,7 @@ class LinearPlan(Plan):
             return self._by_public_operators(x, row_weights)
 
         route = self.choose_route(x, row_weights)
-        layer.__dict__[CALLS].routes[route] += 1
+        layer.__dict__[CALLS].routes[self.name_of(route)] += 1
         if route is FUSED:
             return self._fused(x, row_weights)  # type: ignore[arg-type]
         if route is ADDED:
@@ -176,6 +176,10 @@ class LinearPlan(Plan):
         if frozen.blocks is None:
             return FUSED
         return DECODING if self.is_one_group and row_weights is None and not self.groups[0][3] else ADDED
+
+    def name_of(self, route: str) -> str:
+        """Return what the report calls this route of the call."""
+        return route if self.on_gpu is None or route is ADDED else f"{route} with int8"
 
     def _prefers_matmuls(self, x: Tensor, is_alone: bool) -> bool:
         """Return whether torch's matmuls are faster than the kernels on this GPU."""
@@ -220,7 +224,12 @@ class LinearPlan(Plan):
         if self.frozen is not None and self.frozen.weight.widened_to is None:
             weight, bias, dtype, _ = self.frozen
             rows = rows.to(self.cast or x.dtype)  # once for all matmuls
-            y = add_adapters(weight.forward(rows, self._with_offset(bias, dtype)), rows, self.groups, True)
+            bias = self._with_offset(bias, dtype)
+            if self.on_gpu is None:
+                y = weight.forward(rows, bias)
+            else:
+                y = int8_matmul.linear(rows, bias, weight.to(rows.dtype), self.on_gpu, self.base.out_features)
+            y = add_adapters(y, rows, self.groups, True)
             return self.in_base_dtype(y.view(*x.shape[:-1], y.shape[1]), x)
 
         # Only quantized layers are known to keep no reference to their output, and to take any leading sizes.
@@ -382,7 +391,7 @@ class SharedInput:
         self._outputs: dict[nn.Module, Tensor] = {}
         self._x: Tensor | None = None
         self._state = 0, False, False
-        self._route = FUSED
+        self._routes: dict[nn.Module, str] = {}
 
     def __enter__(self) -> None:
         self._outer = current.shared
@@ -398,12 +407,13 @@ class SharedInput:
             route, members = _form_group(plans, x) if len(plans) > 1 and layer in plans else (FUSED, {})
             if len(members) > 1:
                 self._outputs = dict(zip(members, _compute_group(x, [*members.values()], route)))
-                self._x, self._state, self._route = x, _state_of(x), route
+                self._routes = {member: plan.name_of(route) for member, plan in members.items()}
+                self._x, self._state = x, _state_of(x)
                 self.is_grouped = True
 
         if x is not self._x or layer not in self._outputs or _state_of(x) != self._state:
             return None
-        layer.__dict__[CALLS].routes[self._route] += 1
+        layer.__dict__[CALLS].routes[self._routes[layer]] += 1
         return self._outputs.pop(layer)
 
     def _take_plans(self, first: nn.Module) -> dict[nn.Module, LinearPlan]:
