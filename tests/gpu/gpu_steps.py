@@ -19,6 +19,7 @@ from support.gguf_models import random_blocks, reference_values
 from support.nf4 import to_nf4
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
+from tsugi_kpool.ops import selftest, selftest_int8
 
 #: The stand-in that this GPU resembles.
 GENERATION = {7: 75, 8: 80}.get(torch.cuda.get_device_capability()[0], 90)
@@ -62,6 +63,15 @@ def paths_of_a_real_model(is_large=False):
     with contextlib.ExitStack() as stack:
         for name, value in (_USUAL | _LARGE if is_large else _USUAL).items():
             stack.enter_context(mock.patch(f"tsugi_kpool.backend.{name}", value))
+        yield
+
+
+@contextlib.contextmanager
+def int8_at_any_size():
+    with (
+        mock.patch.multiple(selftest_int8, WIDTHS=(32,), TOKENS=(17,)),
+        mock.patch.object(selftest, "is_slower", return_value=False),
+    ):
         yield
 
 

@@ -13,6 +13,7 @@ from gpu_steps import (
     LEAN,
     Step,
     batch_of,
+    int8_at_any_size,
     loss_and_gradients,
     on_gpu,
     once_as,
@@ -32,17 +33,17 @@ from tsugi_kpool.ops.frozen import Dense, Stored
 from tsugi_kpool.ops.int8 import OnGpu
 
 pytestmark = once_as(75, 80)
+#: For the tests that do not depend on the matmul, which is cuBLASLt's on a T4.
+once = once_as(80)
 GPU = torch.device("cuda", 0)
 #: Every projection is a multiple of 64 wide.
 SMALL = dict(num_hidden_layers=1, num_attention_heads=4, num_key_value_heads=4)
 
 
 @pytest.fixture(autouse=True)
-def int8_pays_at_any_size(monkeypatch):
-    monkeypatch.setattr(selftest_int8, "WIDTHS", (64,))
-    monkeypatch.setattr(selftest_int8, "TOKENS", (17,))
-    monkeypatch.setattr(selftest, "is_slower", lambda *_: False)
-    with paths_of_a_real_model():
+def int8_pays_at_any_size(request):
+    is_of_sizes = "each_size" in request.node.name
+    with paths_of_a_real_model(), contextlib.nullcontext() if is_of_sizes else int8_at_any_size():
         yield
 
 
@@ -88,7 +89,7 @@ STEPS = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", STEPS)
 def test_a_step_in_int8_is_close_to_one_in_16_bits_and_never_waits(name):
     step = STEPS[name]
@@ -124,6 +125,7 @@ def test_the_projections_of_one_input_share_its_operand():
     assert launches == {"rows": (4 + 7) + 4, "columns": 2 * 4, "scale" if IS_T4 else "matmul": 7 + 4}
 
 
+@once
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("rows", ["right", "left", "documents"])
 def test_the_first_tokens_are_exact(rows):
@@ -146,6 +148,16 @@ def test_the_first_tokens_are_exact(rows):
     assert y[how.exact_rows].equal(weight.forward(x[how.exact_rows]))
 
 
+@once
+@pytest.mark.parametrize("weights", [pytest.param("dense", marks=pytest.mark.exhaustive), ("Q8_0",)])
+def test_a_model_that_has_trained_on_the_cpu_uses_int8_after_a_move(weights):
+    """``Trainer`` moves a model whose frozen layers are already accelerated for the CPU."""
+    model = Step(fields=SMALL | dict(hidden_size=256, intermediate_size=256), weights=weights).models()[0].cpu()
+    use_backend(model, **LEAN)
+    loss_and_gradients(model, batch_of(), autocast=False)
+    assert directions_of(model.cuda()) == (7, 4)
+
+
 def test_an_overflow_reaches_the_gradients():
     model = Step(fields=SMALL, dtype=torch.float16).models()[0]
     use_backend(model, **LEAN)
@@ -164,6 +176,7 @@ def directions_of(model, loss=loss_of):
     return directions(found)
 
 
+@once
 @pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("options", "bound", "wanted"),
@@ -187,6 +200,7 @@ LOSSES = {
 }
 
 
+@once
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("reason", LOSSES)
 def test_another_loss_ends_int8_from_the_next_pass_on(reason):
@@ -196,6 +210,7 @@ def test_another_loss_ends_int8_from_the_next_pass_on(reason):
     assert directions_of(model) == (0, 0) and ("off", reason) in report.precisions
 
 
+@once
 def test_a_model_that_cannot_be_probed_stays_in_16_bits():
     model = Step(fields=SMALL).models()[0]
     model.get_base_model().model.norm.register_forward_hook(lambda *_: None)
@@ -206,7 +221,6 @@ def test_a_model_that_cannot_be_probed_stays_in_16_bits():
 
 
 def test_the_self_test_chooses_the_method_at_each_size(monkeypatch):
-    monkeypatch.undo()
     methods = selftest_int8.methods_on(GPU)
 
     def times(device, is_quantized, width, tokens):
@@ -255,10 +269,13 @@ def with_fault(fault, monkeypatch):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_self_test_notices_a_fault_of_a_tenth(fault, monkeypatch):
+    case = next(selftest_families.CASES["int8"](GPU))
+    assert case.error(case.ours, GPU) < case.limit / 1.5
     with_fault(fault, monkeypatch)
     assert "int8 kernels give wrong results" in selftest_families._check_results(GPU, "int8").fault
 
 
+@once
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", [None, *FAULTS])
 def test_check_backend_notices_a_fault_of_a_tenth(fault, monkeypatch):
@@ -275,6 +292,7 @@ def test_check_backend_notices_a_fault_of_a_tenth(fault, monkeypatch):
 # ---- operands --------------------------------------------------------------------------------------------------------
 
 
+@once
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("kind", "is_nested", "block"), [("nf4", True, 64), ("fp4", False, 128)])
 def test_the_weight_of_bitsandbytes_is_read_as_it_decodes_it(kind, is_nested, block):
@@ -294,6 +312,7 @@ def test_the_weight_of_bitsandbytes_is_read_as_it_decodes_it(kind, is_nested, bl
         assert torch.allclose(found.largest, wanted.largest, rtol=0.01)
 
 
+@once
 @pytest.mark.skipif(not IS_STAND_IN, reason="the formulas read the device's memory")
 @pytest.mark.parametrize("is_backward", [False, True])
 def test_the_formulas_of_the_benchmark_round_as_the_kernels_do(is_backward):
@@ -308,6 +327,7 @@ def test_the_formulas_of_the_benchmark_round_as_the_kernels_do(is_backward):
     assert worst_error([by_formulas], [by_kernels]) < worst_error([by_kernels], [exact]) / 10
 
 
+@once
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -331,6 +351,7 @@ def test_a_wrong_argument_is_named(change, words):
 # ---- graphs ----------------------------------------------------------------------------------------------------------
 
 
+@once
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["dense", "NF4 with checkpointing"])
 def test_a_graph_replays_int8_with_the_first_tokens_of_each_batch(name):
@@ -347,6 +368,7 @@ def test_a_graph_replays_int8_with_the_first_tokens_of_each_batch(name):
     assert worst_error(ours, wanted) < worst_error(ours, one_step(pair.eager, batch)) / 3
 
 
+@once
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("has_part", [True, False])
 def test_the_end_of_int8_is_noticed_by_its_part_of_the_key(has_part, monkeypatch):

@@ -19,11 +19,13 @@ from gpu_steps import (
     SIZES,
     assert_as_close_as_peft,
     batch_of,
+    int8_at_any_size,
     on_gpu,
     once_as,
     only_as,
     paths_of_a_real_model,
     trained,
+    worst_error,
 )
 from observed import IS_STAND_IN, calls, has_called
 from support.causal_models import facts, tiny_model
@@ -225,6 +227,28 @@ def test_train(name):
     assert_as_close_as_peft(first_gradients(run), of_peft, exact)
     assert has_called("addmm_") or has_called("tsugi_lora")
     assert not calls.cudnn_plans()
+
+
+IN_INT8 = {
+    "SFTTrainer": functools.partial(run_snippet, "frameworks.md", "SFTTrainer("),
+    "QLoRA": functools.partial(run_snippet, "frameworks.md", "BitsAndBytesConfig("),
+    "train": functools.partial(train, facts(8), gradient_checkpointing=True),
+    "DPOTrainer": functools.partial(run_snippet, "frameworks.md", "DPOTrainer("),
+}
+
+
+@once_as(80)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("name", IN_INT8)
+def test_a_trainer_uses_int8_unless_its_loss_compares_rows(name, monkeypatch):
+    pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
+    if IS_STAND_IN:  # where Triton's interpreter is slow
+        monkeypatch.setattr("trl.kernels.chunked_logprob._TRITON_AVAILABLE", False)
+    save(num_hidden_layers=1, num_key_value_heads=4)
+    in_16_bits = first_gradients(IN_INT8[name])
+    with int8_at_any_size():
+        assert worst_error(first_gradients(IN_INT8[name]), in_16_bits) < 0.12
+    assert has_called("tsugi_int8_columns") == (name != "DPOTrainer")
 
 
 @once_as(80)

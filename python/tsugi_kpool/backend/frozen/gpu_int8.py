@@ -50,7 +50,9 @@ def is_eligible(layer: nn.Module) -> bool:
     weight = layer._parameters.get("weight")
     if is_quantized(layer):
         return vars(layer).get("compute_dtype") in HALF or (is_gguf(layer) and layer.weight.dtype in HALF)
-    return type(layer) is nn.Linear and weight is not None and weight.dtype in HALF and not weight.requires_grad
+    if weight is None or weight.requires_grad or not is_linear(layer):
+        return False
+    return weight.dtype in HALF and weight_of(layer).stride(1) == 1  # GPT-2's is transposed
 
 
 def sizes_of(layer: nn.Module) -> tuple[int, int]:

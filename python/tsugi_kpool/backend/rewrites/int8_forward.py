@@ -131,7 +131,7 @@ def _calibration_of(model: PreTrainedModel, layers: list[nn.Module], bound: floa
         return Refusal("the weights are sharded or offloaded")
 
     weights += (matrix for each in mixtures.values() for matrix in each.matrices if is_plain(matrix))
-    identity = bound, *((each.data_ptr(), each.is_inference() or each._version) for each in weights)
+    identity = bound, model.device, *((each.data_ptr(), each.is_inference() or each._version) for each in weights)
     if model not in _calibrations or _calibrations[model][0] != identity:
         refusal, probe = _refuse_model(model), functools.partial(calibrate, model, mixtures, bound)
         _calibrations[model] = identity, refusal if refusal else run_probe(probe)
