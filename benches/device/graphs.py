@@ -91,6 +91,7 @@ def main(arguments: list[str] | None = None) -> None:
         silence_transformers()
         warnings.simplefilter("ignore")
         stand_in.pass_self_tests()
+        stand_in.pass_int8_probe()
         with mock.patch.object(capture, "agree", lambda *_: True):
             print(json.dumps(figures(options.workloads[0], options.steps)))
         return

@@ -339,6 +339,11 @@ PRODUCT(
     int k, const float* alpha, const float* A, int lda, long long strideA, const float* B, int ldb, long long strideB,
     const float* beta, float* C, int ldc, long long strideC, int count)
 
+PRODUCT(
+    cublasDgemmStridedBatched, cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n,
+    int k, const double* alpha, const double* A, int lda, long long strideA, const double* B, int ldb, long long strideB,
+    const double* beta, double* C, int ldc, long long strideC, int batchCount)
+
 cublasStatus_t cublasDgemm_v2(
     cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n, int k, const double* alpha,
     const double* A, int lda, const double* B, int ldb, const double* beta, double* C, int ldc) {
