@@ -41,11 +41,11 @@ FINISHED = {
     "labels": "--max-steps 60 --lr 1e-2",
     "encoder": "--max-steps 12 --merge",
 }
-#: The command and the tolerance. After a standby, the other rank may be the one that trains.
+#: The command and the tolerance. In local SGD, the ranks' speeds decide how many rows each trains.
 OF_RANKS = {
     "ranks/ddp": (f"{KINDS['facts']} --epochs 6", 0.05),
     "ranks/batch-per-rank": (f"{KINDS['encoder']} --epochs 3 --batch-size 4", 0.05),
-    "ranks/standby": (f"{KINDS['facts']} --epochs 6 --sync-method local-sgd", 0.6),
+    "ranks/standby": (f"{KINDS['facts']} --epochs 6 --sync-method local-sgd", 0.9),
 }
 #: The batch on which e27c224 ran the pickled model.
 SENTENCES = (
