@@ -6,6 +6,7 @@ import re
 import bitsandbytes as bnb
 import pytest
 import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 from gpu_steps import (
     HALF,
@@ -218,6 +219,15 @@ def test_a_model_that_cannot_be_probed_stays_in_16_bits():
     assert directions_of(model) == (0, 0)
     ((int8, reason),) = report.precisions
     assert int8 == "off" and "has a hook" in reason
+
+
+@once
+def test_a_dispatch_mode_keeps_16_bits():
+    model = Step(fields=SMALL).models()[0]
+    use_backend(model, **LEAN)
+    with FlopCounterMode(display=False):
+        assert directions_of(model) == (0, 0)
+    assert directions_of(model) == (7, 4)
 
 
 def test_the_self_test_chooses_the_method_at_each_size(monkeypatch):

@@ -13,7 +13,7 @@ from ... import ops
 from ...ops import int8_matmul, selftest, selftest_int8
 from ...ops.frozen import Dense, FrozenWeight
 from ...ops.int8 import OnGpu
-from ..core.plan import is_linear, weight_of
+from ..core.plan import in_dispatch_mode, is_linear, weight_of
 from . import balancing
 from .base_layer import decoded
 from .quantized import HALF, is_gguf, is_quantized
@@ -23,6 +23,8 @@ def matmuls_of(layer: nn.Module, weight: FrozenWeight, x: Tensor, dtype: torch.d
     """Return how this call of a base layer uses int8, or None if it does not."""
     balanced = balancing.current()
     if balanced is None or layer not in balanced.gpu_layers or dtype not in HALF:
+        return None
+    if in_dispatch_mode():  # which may cache the result that the matmul adds to, as selective checkpointing does
         return None
     method = method_for(x.device, x.shape[:-1].numel(), *sizes_of(layer), not isinstance(weight, Dense))
     if method is None:
