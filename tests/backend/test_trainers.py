@@ -158,6 +158,7 @@ def test_the_encoder_of_an_encoder_decoder(family):
         assert compare(model, inputs)[0], str(use_backend(model))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long("runs many steps")
 def test_check_backend_takes_the_same_path():
     model = wide_llama(torch.bfloat16, vocab_size=2**15, num_hidden_layers=1)
