@@ -7,7 +7,6 @@ dominates small batches and decoding.
 from __future__ import annotations
 
 import copy
-import os
 import subprocess
 import sys
 import tempfile
@@ -85,7 +84,7 @@ def main(arguments: list[str] | None = None) -> int | None:
     parser.add_argument("--rows", type=int, default=16)
     parser.add_argument("--features", type=int, default=1024)
     options = parser.parse_args(arguments)
-    if "libruntime.so" not in os.environ.get("LD_PRELOAD", ""):
+    if not stand_in.is_loaded():
         # The fake driver must be preloaded before torch is imported.
         with tempfile.TemporaryDirectory() as folder:
             given = sys.argv[2:] if arguments is None else arguments

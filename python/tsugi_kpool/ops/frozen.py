@@ -37,6 +37,12 @@ class Precision(NamedTuple):
 EXACT = Precision()
 
 
+def aligned(matrix: Tensor) -> Tensor:
+    """Return the matrix if it is contiguous and begins at a multiple of 16 bytes, or else such a copy."""
+    is_aligned = matrix.is_contiguous() and matrix.data_ptr() % 16 == 0
+    return matrix if is_aligned else matrix.clone(memory_format=torch.contiguous_format)
+
+
 class Stored(NamedTuple):
     """A matrix as the operator ``_int8_operand_`` reads it. ``src/cuda/int8.rs`` describes the tensors."""
 
@@ -47,9 +53,7 @@ class Stored(NamedTuple):
 
     @classmethod
     def dense(cls, matrix: Tensor) -> "Stored":
-        """Copy a matrix that is not contiguous and aligned."""
-        is_plain = matrix.is_contiguous() and matrix.data_ptr() % 16 == 0
-        return cls([matrix if is_plain else matrix.clone(memory_format=torch.contiguous_format)], matrix.shape)
+        return cls([aligned(matrix)], matrix.shape)
 
 
 class FrozenWeight:

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.autograd.function import FunctionCtx
 
 from .autograd import eager_apply, must_be_composed, native, overload
-from .frozen import FrozenWeight, Stored
+from .frozen import FrozenWeight, Stored, aligned
 from .int8 import OnGpu
 
 #: How the sums are computed: by this package's kernel with a tile of so many columns, or by cuBLASLt.
@@ -93,7 +93,7 @@ def add_matmul(
     out: Tensor, x: Tensor, weight: FrozenWeight, how: OnGpu, is_backward: bool, rounded: Rounded | None = None
 ) -> None:
     """Add ``x W^T`` to ``out``, or ``x W`` in the backward pass. Call it through ``native``, for ``check_backend``."""
-    total = Stored.dense(out.flatten(0, -2)).tensors[0]
+    total = aligned(out.flatten(0, -2))
     rows = x.flatten(0, -2)
     if is_backward:
         _add_product(total, operand(Stored.dense(rows)), operand(weight.stored(), is_transposed=True), how.method)

@@ -118,7 +118,8 @@ class Engine:
         self, grad: Tensor | None, grad_of_h: Tensor | None, x: Tensor, h: Tensor, layer: Layer, need: Need
     ) -> Gradients:
         """Like :meth:`backward`, but from torch's operators, which can be differentiated again and transformed."""
-        A, B, scaling, dropout_p, rng, row_weights, weight, *_, ends, _ = layer
+        A, B, scaling, dropout_p, rng, row_weights, weight, *_ = layer
+        ends = layer.ends
         ranks = [a.shape[-2] for a in A]
         dtype = A[0].dtype
 

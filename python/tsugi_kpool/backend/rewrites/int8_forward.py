@@ -74,7 +74,7 @@ def _layers_on_gpu(model: PreTrainedModel, inputs: Inputs) -> list[nn.Module]:
     if tokens is None or not (model.training and torch.is_grad_enabled()):
         return []
     pays = functools.partial(gpu_int8.method_for, model.device, tokens.numel())
-    if all(pays(2 * width, 2 * width, is_stored) is None for is_stored in (False, True)):  # as wide as most MLPs
+    if all(pays(2 * width, 2 * width, in_4_bits) is None for in_4_bits in (False, True)):  # as wide as most MLPs
         return []
 
     adapted = (each.get_base_layer() for each in modules_of(model.base_model) if isinstance(each, BaseTunerLayer))
@@ -124,14 +124,15 @@ def _calibration_of(model: PreTrainedModel, layers: list[nn.Module], bound: floa
         return mixtures
     linear = [layer for layer in layers if layer not in mixtures]
     weights: list[Tensor] = [layer.get_parameter("weight") for layer in linear]
-    if mixtures and model.device.type == "cuda":
+    device = model.device  # which searches the model for a parameter
+    if mixtures and device.type == "cuda":
         return Refusal("the probe runs no experts on a GPU")
     dense = (weight for layer, weight in zip(linear, weights) if not is_quantized(layer))
-    if not all(is_plain(weight) and weight.device == model.device for weight in dense):
+    if not all(is_plain(weight) and weight.device == device for weight in dense):
         return Refusal("the weights are sharded or offloaded")
 
     weights += (matrix for each in mixtures.values() for matrix in each.matrices if is_plain(matrix))
-    identity = bound, model.device, *((each.data_ptr(), each.is_inference() or each._version) for each in weights)
+    identity = bound, device, *((each.data_ptr(), each.is_inference() or each._version) for each in weights)
     if model not in _calibrations or _calibrations[model][0] != identity:
         refusal, probe = _refuse_model(model), functools.partial(calibrate, model, mixtures, bound)
         _calibrations[model] = identity, refusal if refusal else run_probe(probe)
