@@ -26,6 +26,7 @@ from support.stalls import reach, stall_until
 from tsugi_kpool import KPoolLoraConfig, SyncConfig, attach
 from tsugi_kpool.comm.consistency import LOCAL_FIELDS
 from tsugi_kpool.comm.ranks import Ranks
+from tsugi_kpool.sync import lead
 
 LIMIT_S = 6.0  # sync_timeout_s of every case
 FAULT_STEP = 15
@@ -212,6 +213,8 @@ def rank_main(case: Case, rank: int, port: int, folder: str) -> None:
     """Train, with the fault if this rank is the culprit, and write the outcome to ``folder/rank<rank>.json``."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job of a shell ignores it
     torch.set_num_threads(1)
+    if case.kind.ahead:  # The lead is limited to a quarter of LIMIT_S, which on a busy machine is only a few steps.
+        lead._MIN_LEAD_STEPS = 2 * FAULT_STEP
     sys.stderr = open(f"{folder}/rank{rank}.err", "w")
     os.environ.pop("TORCHELASTIC_USE_AGENT_STORE", None)
     if not case.store_in_rank_0:
