@@ -207,12 +207,25 @@ std::tuple<Torch, Torch> _quantize_4bit(Torch values, Floats table, int64_t bloc
       {borrow(codes), zero, borrow(table), borrow(step), borrow(offset)});
 }
 
-[[maybe_unused]] void _int8_matmul_(Torch out, Torch x, Torch w, Torch x_largest, Torch w_largest, int64_t tile) {
-  bridge::int8_matmul_({BORROW(out), BORROW(x_largest), BORROW(w_largest)}, BORROW(x), BORROW(w), tile);
+[[maybe_unused]] void _int8_gated_(
+    Torch out, Torch rounded, Torch largest, Torch gate, Torch up, Maybe grad, int64_t kind, Maybe column_scales) {
+  bridge::int8_gated_(
+      BORROW(out), BORROW(rounded), BORROW(largest),
+      {BORROW(gate), BORROW(up), BORROW_ALL(grad), kind, BORROW_ALL(column_scales)});
 }
 
-[[maybe_unused]] void _int8_scale_(Torch out, Torch sums, Torch x_largest, Torch w_largest) {
-  bridge::int8_scale_({BORROW(out), BORROW(x_largest), BORROW(w_largest)}, BORROW(sums));
+[[maybe_unused]] void _int8_matmul_(
+    List out, List bias, bool accumulates, Torch x_largest, Torch w_largest, Torch x, Torch w, List h, List B,
+    Floats scaling, int64_t tile) {
+  bridge::int8_matmul_(
+      {BORROW_ALL(out), BORROW_ALL(bias), accumulates, BORROW(x_largest), BORROW(w_largest)}, BORROW(x), BORROW(w),
+      {BORROW_ALL(h), BORROW_ALL(B), borrow(scaling)}, tile);
+}
+
+[[maybe_unused]] void _int8_scale_(
+    List out, List bias, bool accumulates, Torch x_largest, Torch w_largest, Torch sums) {
+  bridge::int8_scale_(
+      {BORROW_ALL(out), BORROW_ALL(bias), accumulates, BORROW(x_largest), BORROW(w_largest)}, BORROW(sums));
 }
 
 Torch _head_backward(Torch grad, Maybe weight, MaybeList quantized, Integers sizes) {
@@ -253,8 +266,9 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_quantize_4bit(Tensor values, float[] table, int block_size) -> (Tensor, Tensor)");
   m.def("_decode_blocks_(Tensor(a!) values, Tensor blocks, int[] codes, int zero, float[] table, int[] step, int[] offset) -> ()");
   m.def("_int8_operand_(Tensor(a!) rounded, Tensor(b!) largest, Tensor[] stored, bool transposed, Tensor? column_scales, bool divides, int[] codes, int zero, float[] table, int[] step, int[] offset) -> ()");
-  m.def("_int8_matmul_(Tensor(a!) out, Tensor x, Tensor w, Tensor x_largest, Tensor w_largest, int tile) -> ()");
-  m.def("_int8_scale_(Tensor(a!) out, Tensor sums, Tensor x_largest, Tensor w_largest) -> ()");
+  m.def("_int8_gated_(Tensor(a!) out, Tensor(b!) rounded, Tensor(c!) largest, Tensor gate, Tensor up, Tensor? grad, int kind, Tensor? column_scales) -> ()");
+  m.def("_int8_matmul_(Tensor(a!)[] out, Tensor[] bias, bool accumulates, Tensor x_largest, Tensor w_largest, Tensor x, Tensor w, Tensor[] h, Tensor[] B, float[] scaling, int tile) -> ()");
+  m.def("_int8_scale_(Tensor(a!)[] out, Tensor[] bias, bool accumulates, Tensor x_largest, Tensor w_largest, Tensor sums) -> ()");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
 
@@ -294,6 +308,7 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
 STABLE_TORCH_LIBRARY_IMPL(tsugi, CUDA, m) {
   TSUGI_OP(m, _decode_blocks_);
   TSUGI_OP(m, _int8_operand_);
+  TSUGI_OP(m, _int8_gated_);
   TSUGI_OP(m, _int8_matmul_);
   TSUGI_OP(m, _int8_scale_);
   implement_on_every_device(m);

@@ -1,10 +1,7 @@
-// The gated activation of an MLP and its gradients, on contiguous tensors. act(gate) is rounded to the dtype, as in
-// torch.
-//
-//   out = act(gate) up;   d_gate = grad up act'(gate);   d_up = grad act(gate)
+// The gated activation of an MLP and its gradients (gated.cuh), on contiguous tensors.
 //
 // Each element is read and written once. H100, 8192 x 14336 in bfloat16: 705 MB forward and 1174 MB backward.
-#include "common.cuh"
+#include "gated.cuh"
 
 namespace tsugi {
 
@@ -22,24 +19,6 @@ struct GatedParams {
 
 static_assert(sizeof(GatedParams) == 56, "must match src/cuda/");
 
-struct Activation {
-  float value, derivative;
-};
-
-// SiLU and the tanh approximation of GELU are both x sigmoid(z(x)), since (1 + tanh(u)) / 2 = sigmoid(2 u).
-TSUGI_DEVICE Activation activation(float x, bool is_gelu) {
-  constexpr float LINEAR = 1.5957691216f, CUBIC = 0.044715f * LINEAR;  // 2 sqrt(2 / pi)
-  const float cubic = x * x * CUBIC;
-  const float z = is_gelu ? x * (cubic + LINEAR) : x;
-  const float slope = is_gelu ? 3 * cubic + LINEAR : 1.0f;
-
-  // With e^-|z|, nothing overflows, and neither sigmoid(z) nor 1 - sigmoid(z) suffers cancellation.
-  const float power = fast_exp(z < 0 ? z : -z);
-  const float high = fast_reciprocal(1 + power), low = power * high;
-  const float sigmoid = z < 0 ? low : high;
-  return {x * sigmoid, low * high * x * slope + sigmoid};
-}
-
 // The offset of this thread's 8 elements.
 TSUGI_DEVICE long long gated_offset() { return (static_cast<long long>(blockIdx.x) * GATED_THREADS + threadIdx.x) * 8; }
 
@@ -54,7 +33,7 @@ TSUGI_DEVICE void gated(const GatedParams& p) {
   float out[8];
 #pragma unroll
   for (int i = 0; i < 8; ++i)
-    out[i] = rounded<T>(activation(get_element(gate, i), p.is_gelu).value) * get_element(up, i);
+    out[i] = times_activation<T>(get_element(up, i), activation(get_element(gate, i), p.is_gelu));
   store_eight(static_cast<T*>(p.out) + at, pack_eight<T>(out), valid, aligned);
 }
 
@@ -71,8 +50,8 @@ TSUGI_DEVICE void gated_backward(const GatedParams& p) {
 #pragma unroll
   for (int i = 0; i < 8; ++i) {
     const Activation found = activation(get_element(gate, i), p.is_gelu);
-    d_gate[i] = get_element(grad, i) * get_element(up, i) * found.derivative;
-    d_up[i] = get_element(grad, i) * rounded<T>(found.value);
+    d_gate[i] = gate_gradient(get_element(grad, i), get_element(up, i), found);
+    d_up[i] = times_activation<T>(get_element(grad, i), found);
   }
   store_eight(static_cast<T*>(p.out) + at, pack_eight<T>(d_gate), valid, aligned);
   store_eight(static_cast<T*>(p.d_up) + at, pack_eight<T>(d_up), valid, aligned);

@@ -1,4 +1,5 @@
-// X W^T of two int8 operands on the tensor cores, with the epilogue of int8_result.cuh. The sums stay in registers.
+// X W^T of two int8 operands on the tensor cores, with the epilogue of int8_result.cuh. The sums stay in registers,
+// where the tensor cores also add the adapter to them in 16 bits.
 //
 // A block computes 128 rows of 128 or 256 columns, and each of its warps 64 x 64 of them. It steps through the depth by
 // 64 bytes. The copies of two later steps are in flight, and each warp loads the fragments of half a step ahead.
@@ -18,7 +19,7 @@ struct Int8MatmulParams {
   int depth;
 };
 
-static_assert(sizeof(Int8MatmulParams) == 56, "must match src/cuda/");
+static_assert(sizeof(Int8MatmulParams) == 216, "must match src/cuda/");
 
 // Returns the offset of 16 bytes in a tile. The swizzle puts one chunk of 8 consecutive rows into all 32 banks.
 TSUGI_DEVICE int chunk_at(int row, int chunk) { return row * INT8_STEP + (chunk ^ (row >> 1 & 3)) * 16; }
@@ -75,36 +76,122 @@ struct Fragments {
   }
 };
 
-// Adds a warp's sums to the result, from this row and column on.
-template <class T>
-TSUGI_DEVICE void add_sums(const Int8Result& result, int first_row, int first_column, const int (&sums)[4][8][4]) {
-  if (first_column >= result.columns) return;
-  const int lane = threadIdx.x % 32;
-  const auto row_of = [&](int part) { return first_row + 8 * part + lane / 4; };
+// Two registers of a fragment in 16 bits.
+struct FourValues {
+  uint32_t low, high;
+};
 
+// Reads 4 values of an adapter, which has the dtype T or float32.
+template <class T, class Stored>
+TSUGI_DEVICE FourValues load_four(const Stored* at, float factor) {
+  float v[4];
+  if constexpr (sizeof(Stored) == 4) {
+    const uint4 four = load_16(at);
+    v[0] = bits_float(four.x), v[1] = bits_float(four.y), v[2] = bits_float(four.z), v[3] = bits_float(four.w);
+  } else {
+    const uint64_t four = *reinterpret_cast<const uint64_t*>(at);
 #pragma unroll
-  for (int half = 0; half < 2; ++half) {
-    // All loads come before the first store, so that their latencies overlap.
-    const int column = first_column + 32 * half + lane % 4 * 8;
-    const Eight<float> of_columns = load_eight(result.w_largest + column, 8, true);
-    Eight<T> before[8];
-    float of_rows[8];
-#pragma unroll
-    for (int part = 0; part < 8; ++part) {
-      if (row_of(part) >= result.rows) continue;
-      before[part] = load_eight(result.at<T>(row_of(part), column), 8, true);
-      of_rows[part] = result.x_largest[row_of(part)];
-    }
+    for (int i = 0; i < 4; ++i) v[i] = widen(Stored{static_cast<uint16_t>(four >> 16 * i)});
+  }
+  return {pack_two(T{}, v[0] * factor, v[1] * factor), pack_two(T{}, v[2] * factor, v[3] * factor)};
+}
 
+// A warp's 64 x 64 values of the result, in the fragments of the tensor cores. A lane has 8 columns in each half of
+// them, and one row in each of their 8 parts.
+struct WarpResult {
+  const Int8Result& result;
+  const Int8Output& output;
+  int first_row, first_column;
+  float values[4][8][4];
+
+  TSUGI_DEVICE int row_of(int part) const { return first_row + 8 * part + threadIdx.x % 32 / 4; }
+  TSUGI_DEVICE int row_to_read(int part) const { return smaller(row_of(part), result.rows - 1); }
+  TSUGI_DEVICE int column_of(int half) const { return first_column + 32 * half + threadIdx.x % 4 * 8; }
+
+  template <class Value>
+  static TSUGI_DEVICE Value& at(Value (&fragments)[4][8][4], int part, int half, int i) {
+    return fragments[part / 2][4 * half + i / 2][part % 2 * 2 + i % 2];
+  }
+
+  TSUGI_DEVICE void scale(const int (&sums)[4][8][4]) {
 #pragma unroll
-    for (int part = 0; part < 8; ++part) {
-      int eight[8];
+    for (int half = 0; half < 2; ++half) {
+      const Eight<float> of_columns = load_eight(result.w_largest + column_of(half), 8, true);
 #pragma unroll
-      for (int i = 0; i < 8; ++i) eight[i] = sums[part / 2][4 * half + i / 2][part % 2 * 2 + i % 2];
-      if (row_of(part) < result.rows)
-        result.store(row_of(part), column, eight, before[part], of_rows[part], of_columns);
+      for (int part = 0; part < 8; ++part) {
+        const float of_row = result.scale_of_row(row_to_read(part));
+#pragma unroll
+        for (int i = 0; i < 8; ++i)
+          at(values, part, half, i) = static_cast<float>(at(sums, part, half, i)) * get_element(of_columns, i) * of_row;
+      }
     }
   }
+
+  // A sum over the rank may have any order, so a lane takes 4 consecutive ranks of each 16, from both factors.
+  template <class T, class Stored>
+  TSUGI_DEVICE void add_adapter() {
+    const int lane = threadIdx.x % 32, rank = output.rank;
+#pragma unroll 1
+    for (int step = 0; step < rank; step += 16) {
+      const int own = step + lane % 4 * 4, within = smaller(own, rank - 4);
+      const float scaling = own < rank ? output.scaling : 0.0f;
+      const Stored* h = static_cast<const Stored*>(output.h) + within;
+      const Stored* b = static_cast<const Stored*>(output.b) + within;
+
+      FourValues of_h[8], of_b[8];
+#pragma unroll
+      for (int i = 0; i < 8; ++i) {
+        const int column = first_column - output.first + row_of_weight(8 * i + lane / 4);
+        of_h[i] = load_four<T>(h + static_cast<size_t>(row_to_read(i)) * rank, 1.0f);
+        of_b[i] = load_four<T>(b + static_cast<size_t>(column) * rank, scaling);
+      }
+
+#pragma unroll
+      for (int i = 0; i < 4; ++i) {
+        const uint32_t rows[4] = {of_h[2 * i].low, of_h[2 * i + 1].low, of_h[2 * i].high, of_h[2 * i + 1].high};
+#pragma unroll
+        for (int j = 0; j < 8; ++j) {
+          const uint32_t columns[2] = {of_b[j].low, of_b[j].high};
+          mma_m16n8k16(values[i][j], rows, columns, T{});
+        }
+      }
+    }
+  }
+
+  template <class T>
+  TSUGI_DEVICE void store() {
+#pragma unroll
+    for (int half = 0; half < 2; ++half) {
+      // All loads come before the first store, so that their latencies overlap.
+      Eight<T> base[8];
+#pragma unroll
+      for (int part = 0; part < 8; ++part) {
+        if (row_of(part) < result.rows) base[part] = output.load_base<T>(row_of(part), column_of(half));
+      }
+
+#pragma unroll
+      for (int part = 0; part < 8; ++part) {
+        float eight[8];
+#pragma unroll
+        for (int i = 0; i < 8; ++i) eight[i] = at(values, part, half, i);
+        if (row_of(part) < result.rows) output.store(row_of(part), column_of(half), eight, base[part]);
+      }
+    }
+  }
+};
+
+// Writes a warp's part of the result, from this row and column on.
+template <class T>
+TSUGI_DEVICE void write_sums(const Int8Result& result, int first_row, int first_column, const int (&sums)[4][8][4]) {
+  if (first_column >= result.columns) return;
+  WarpResult own{result, result.output_of(first_column), first_row, first_column, {}};
+  own.scale(sums);
+  if (own.output.has_float32_adapter) {
+    own.add_adapter<T, float>();
+  } else {
+    own.add_adapter<T, T>();
+  }
+  own.store<T>();
 }
 
 template <class T, int COLUMNS>
@@ -160,7 +247,7 @@ TSUGI_DEVICE void int8_matmul(const Int8MatmulParams& p) {
     first.load(stages + stage + of_x, stages + stage + of_w);  // which is not used after the last step
     second.multiply(sums);
   }
-  add_sums<T>(result, first_row + warp_row, first_column + warp_column, sums);
+  write_sums<T>(result, first_row + warp_row, first_column + warp_column, sums);
 }
 
 }  // namespace tsugi

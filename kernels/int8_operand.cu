@@ -1,4 +1,5 @@
-// Rounds a matrix to the operand of an int8 matmul: an activation, a gradient, or a weight as it is stored.
+// Rounds a matrix to the operand of an int8 matmul: an activation, a gradient, or a weight as it is stored. The gated
+// activation of an MLP and its gradients are computed here too, so that they need not be read again.
 //
 // A line is a row, or a column for the transposed operand of the backward pass. Each 64 values of a line get fixed
 // signs and are rotated by a Hadamard matrix, which spreads an outlier over all of them. Both operands of a matmul are
@@ -8,6 +9,7 @@
 //
 // A line with an infinity or a NaN has that as its `largest`, so all its products are not finite either.
 #include "blocks.cuh"
+#include "gated.cuh"
 
 namespace tsugi {
 
@@ -27,6 +29,14 @@ struct FourBits {
   int block_shift;  // a block has 2^block_shift values
 };
 
+// The stored matrix is the gate. With `grad`, the operand and `out` have the rows of d_gate, and then those of d_up.
+struct GatedSource {
+  const void* up;
+  const void* grad;
+  void* out;
+  int is_gelu;
+};
+
 struct Int8OperandParams {
   const void* stored;
   const bf16* column_scales;  // optional, and only for rows
@@ -35,11 +45,12 @@ struct Int8OperandParams {
   int rows, columns;
   int divides;   // by the column scales, as an activation does. A weight multiplies
   int measures;  // whether this is the first of the two launches for columns
+  GatedSource gated;
   FourBits four_bits;
   BlockFormat format;
 };
 
-static_assert(sizeof(Int8OperandParams) == 504, "must match src/cuda/");
+static_assert(sizeof(Int8OperandParams) == 536, "must match src/cuda/");
 
 // ---- stored matrices ----------------------------------------------------------------------------------------------
 
@@ -92,6 +103,40 @@ struct ReadBlocks {
 
   TSUGI_DEVICE void read(uint32_t index, float (&v)[8]) const {
     reader.read(blocks + static_cast<size_t>(index >> shift) * reader.format.bytes, v);
+  }
+};
+
+// Computes the values, and also writes them in 16 bits.
+template <class T>
+struct ReadGated {
+  const Int8OperandParams& p;
+  bool is_of_gate;
+  uint32_t skipped;  // the elements of the result before this half of it
+
+  TSUGI_DEVICE ReadGated(const Int8OperandParams& p, uint32_t first) : p(p) {
+    const uint32_t half = p.gated.grad ? static_cast<uint32_t>(p.rows / 2) * p.columns : 0;
+    is_of_gate = first < half;
+    skipped = is_of_gate ? 0 : half;
+  }
+
+  TSUGI_DEVICE void read(uint32_t index, float (&v)[8]) const {
+    const auto load = [&](const void* of) {
+      return load_eight(static_cast<const T*>(of) + (index - skipped), 8, true);
+    };
+    const Eight<T> gate = load(p.stored), factor = load(p.gated.grad ? p.gated.grad : p.gated.up);
+    const Eight<T> up = is_of_gate ? load(p.gated.up) : factor;
+#pragma unroll
+    for (int i = 0; i < 8; ++i) {
+      const Activation found = activation(get_element(gate, i), p.gated.is_gelu);
+      const float own = get_element(factor, i);
+      v[i] = is_of_gate ? gate_gradient(own, get_element(up, i), found) : times_activation<T>(own, found);
+    }
+
+    // The operand is that of the rounded values. So an overflow of float16 reaches it.
+    const Eight<T> result = pack_eight<T>(v);
+    store_eight(static_cast<T*>(p.gated.out) + index, result, 8, true);
+#pragma unroll
+    for (int i = 0; i < 8; ++i) v[i] = get_element(result, i);
   }
 };
 
@@ -168,8 +213,8 @@ TSUGI_DEVICE void balance(const Int8OperandParams& p, int column, float (&v)[8])
 
 // A block rounds one row, which it keeps in registers. So each value is read once.
 template <class Reader>
-TSUGI_DEVICE void int8_rows(const Int8OperandParams& p) {
-  const uint32_t start = blockIdx.x * p.columns;
+TSUGI_DEVICE void int8_rows(const Int8OperandParams& p, uint32_t row) {
+  const uint32_t start = row * p.columns;
   const auto column_of = [](int round) { return static_cast<int>(round * blockDim.x + threadIdx.x) * 8; };
   const Reader reader(p, start + column_of(0));
 
@@ -188,7 +233,7 @@ TSUGI_DEVICE void int8_rows(const Int8OperandParams& p) {
     largest = with_magnitudes(largest, values[round]);
   }
   largest = largest_of_block(largest);
-  if (threadIdx.x == 0) p.largest[blockIdx.x] = largest;
+  if (threadIdx.x == 0) p.largest[row] = largest;
 
   const float factor = 127 * fast_reciprocal(bits_float(largest));
 #pragma unroll
@@ -197,6 +242,12 @@ TSUGI_DEVICE void int8_rows(const Int8OperandParams& p) {
     if (column_of(round) < p.columns)
       *reinterpret_cast<uint64_t*>(p.codes + start + column_of(round)) = low | high << 32;
   }
+}
+
+// Neighboring blocks take the two gradients of one row, so that the second finds its inputs in the cache.
+template <class T>
+TSUGI_DEVICE void int8_gated(const Int8OperandParams& p) {
+  int8_rows<ReadGated<T>>(p, p.gated.grad ? blockIdx.x / 2 + blockIdx.x % 2 * (p.rows / 2) : blockIdx.x);
 }
 
 // A block takes 64 rows of a strip of columns, and each thread one column of those. A column spans many blocks, so the
@@ -246,7 +297,7 @@ TSUGI_DEVICE void int8_columns(const Int8OperandParams& p) {
 #define TSUGI_KERNELS(NAME, READER)                                                   \
   extern "C" __global__ void __launch_bounds__(tsugi::INT8_ROW_THREADS, 1)            \
       tsugi_int8_rows_##NAME(const __grid_constant__ tsugi::Int8OperandParams p) {    \
-    tsugi::int8_rows<tsugi::READER>(p);                                               \
+    tsugi::int8_rows<tsugi::READER>(p, blockIdx.x);                                   \
   }                                                                                   \
   extern "C" __global__ void __launch_bounds__(tsugi::INT8_STRIP, 4)                  \
       tsugi_int8_columns_##NAME(const __grid_constant__ tsugi::Int8OperandParams p) { \
@@ -257,3 +308,12 @@ TSUGI_KERNELS(f16, ReadDense<tsugi::f16>)
 TSUGI_KERNELS(4bit, ReadFourBits)
 TSUGI_KERNELS(blocks, ReadBlocks)
 #undef TSUGI_KERNELS
+
+#define TSUGI_KERNEL(T)                                                          \
+  extern "C" __global__ void __launch_bounds__(tsugi::INT8_ROW_THREADS, 1)       \
+      tsugi_int8_gated_##T(const __grid_constant__ tsugi::Int8OperandParams p) { \
+    tsugi::int8_gated<tsugi::T>(p);                                              \
+  }
+TSUGI_KERNEL(bf16)
+TSUGI_KERNEL(f16)
+#undef TSUGI_KERNEL

@@ -1,32 +1,54 @@
-// The epilogue of an int8 matmul: out += sums x_largest w_largest / 127^2, where `out` already has the adapters' term.
+// The result of an int8 matmul: out = base + sums x_largest w_largest / 127^2 + scaling h B^T.
+//
+// Layers that read one input share a matmul. Their weights are consecutive rows of W, and each has its own output.
 #pragma once
 
 #include "common.cuh"
 
 namespace tsugi {
 
+constexpr int INT8_OUTPUTS = 3;
+
+struct Int8Output {
+  void* out;         // [rows, columns]
+  const void* base;  // optional: a bias, or else `out` itself
+  const void* h;     // [rows, rank]
+  const void* b;     // [columns, rank]
+  int first;         // the row of W at which this layer begins
+  int columns;
+  int base_pitch;
+  int rank;  // a multiple of 4, and 0 without an adapter
+  int has_float32_adapter;
+  float scaling;
+
+  // Each column below is a row of W.
+  template <class T>
+  TSUGI_DEVICE Eight<T> load_base(int row, int column) const {
+    if (!base) return {};
+    return load_eight(static_cast<const T*>(base) + static_cast<size_t>(row) * base_pitch + (column - first), 8, true);
+  }
+
+  template <class T>
+  TSUGI_DEVICE void store(int row, int column, const float (&values)[8], const Eight<T>& of_base) const {
+    float total[8];
+#pragma unroll
+    for (int i = 0; i < 8; ++i) total[i] = values[i] + get_element(of_base, i);
+    T* at = static_cast<T*>(out) + static_cast<size_t>(row) * columns + (column - first);
+    store_eight(at, pack_eight<T>(total), 8, true);
+  }
+};
+
 struct Int8Result {
-  void* out;  // [rows, columns]
+  Int8Output outputs[INT8_OUTPUTS];  // one that is not used begins at the end of W
   const float* x_largest;
   const float* w_largest;
   int rows, columns;
 
-  template <class T>
-  TSUGI_DEVICE T* at(int row, int column) const {
-    return static_cast<T*>(out) + static_cast<size_t>(row) * columns + column;
+  TSUGI_DEVICE const Int8Output& output_of(int column) const {
+    return outputs[(column >= outputs[1].first) + (column >= outputs[2].first)];
   }
 
-  // Stores 8 values. The caller has loaded what they are added to, and the largest values of their operands.
-  template <class T>
-  TSUGI_DEVICE void store(int row, int column, const int (&sums)[8], const Eight<T>& before, float of_row,
-                          const Eight<float>& of_columns) const {
-    const float scale = of_row * (1.0f / (127 * 127));
-    float values[8];
-#pragma unroll
-    for (int i = 0; i < 8; ++i)
-      values[i] = static_cast<float>(sums[i]) * get_element(of_columns, i) * scale + get_element(before, i);
-    store_eight(at<T>(row, column), pack_eight<T>(values), 8, true);
-  }
+  TSUGI_DEVICE float scale_of_row(int row) const { return x_largest[row] * (1.0f / (127 * 127)); }
 };
 
 }  // namespace tsugi

@@ -151,14 +151,17 @@ def _int8(name: str, arguments: Arguments, size: int, launches: int) -> Iterator
         yield Cost(
             "plain" if is_plain else "dequantize", launches, size + (launches - 1) * bytes_of(arguments["stored"])
         )
-    elif name == "_int8_scale_":
-        yield Cost("plain", launches, size + bytes_of(arguments["out"]))
     elif name == "_int_mm":
         yield Cost("int8", launches, size, 2 * arguments["self"].numel() * arguments["mat2"].shape[1])
+    elif name == "_int8_gated_":
+        yield Cost("plain", launches, size)
+    elif name == "_int8_scale_":
+        yield Cost("plain", launches, size + bytes_of(arguments["out"]) * arguments["accumulates"])
     else:
-        out = arguments["out"]
-        yield Cost("int8", launches, size + out.nbytes, 2 * arguments["x"].numel() * out.shape[1])
-        yield Cost("plain", 0, 0.35 * out.nbytes)  # as in _matmul
+        read = bytes_of(arguments["out"]) * arguments["accumulates"]
+        yield Cost("int8", launches, size + read, 2 * arguments["x"].numel() * len(arguments["w"]))
+        yield Cost("plain", 0, 0.35 * read)  # as in _matmul
+        yield Cost("adapter", 0, 0, sum(2 * len(arguments["x"]) * factor.numel() for factor in arguments["B"]))
 
 
 def _lora(arguments: Arguments, size: int, launches: int) -> Iterator[Cost]:

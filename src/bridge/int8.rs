@@ -2,7 +2,7 @@
 
 use super::device::{OnDevice, device};
 use super::guard;
-use super::views::{check_written, views};
+use super::views::{check_written, views, views_mut};
 use crate::cuda::{decode_blocks, int8};
 use crate::error::Result;
 use crate::refuse;
@@ -29,11 +29,29 @@ mod ffi {
         divides: bool,
     }
 
+    /// See [`crate::cuda::int8::Gated`].
+    struct Int8Gated<'a> {
+        gate: &'a Tensor,
+        up: &'a Tensor,
+        grad: &'a CxxVector<Tensor>,
+        kind: i64,
+        column_scales: &'a CxxVector<Tensor>,
+    }
+
     /// See [`crate::cuda::int8::Target`].
     struct Int8Target<'a> {
-        out: &'a Tensor,
+        out: &'a CxxVector<Tensor>,
+        bias: &'a CxxVector<Tensor>,
+        accumulates: bool,
         x_largest: &'a Tensor,
         w_largest: &'a Tensor,
+    }
+
+    /// See [`crate::cuda::int8::Adapters`].
+    struct Int8Adapters<'a> {
+        h: &'a CxxVector<Tensor>,
+        b: &'a CxxVector<Tensor>,
+        scaling: &'a [f64],
     }
 
     unsafe extern "C++" {
@@ -52,7 +70,19 @@ mod ffi {
             source: &Int8Source<'_>,
             format: &BlockFormat<'_>,
         ) -> Result<()>;
-        fn int8_matmul_(target: &Int8Target<'_>, x: &Tensor, w: &Tensor, tile: i64) -> Result<()>;
+        fn int8_gated_(
+            out: &Tensor,
+            rounded: &Tensor,
+            largest: &Tensor,
+            source: &Int8Gated<'_>,
+        ) -> Result<()>;
+        fn int8_matmul_(
+            target: &Int8Target<'_>,
+            x: &Tensor,
+            w: &Tensor,
+            adapters: &Int8Adapters<'_>,
+            tile: i64,
+        ) -> Result<()>;
         fn int8_scale_(target: &Int8Target<'_>, sums: &Tensor) -> Result<()>;
     }
 }
@@ -69,19 +99,28 @@ impl<'a> ffi::BlockFormat<'a> {
     }
 }
 
-impl<'a> ffi::Int8Target<'a> {
-    /// `read` has the call's other tensors.
-    fn views(&self, op: &'static str, read: &[&Tensor]) -> Result<int8::Target<'a>> {
-        check_written(
-            op,
-            &[self.out],
-            &[read, &[self.x_largest, self.w_largest]].concat(),
-        )?;
-        Ok(int8::Target {
-            out: self.out.view_mut(op)?,
+impl ffi::Int8Target<'_> {
+    /// Calls a launcher with the views of this target. `read` has the call's other tensors.
+    fn launch(
+        &self,
+        op: &'static str,
+        read: &[&Tensor],
+        launcher: impl FnOnce(&OnDevice<'_>, &int8::Target<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let device = gpu_of(op, "x_largest", self.x_largest)?;
+        let written: Vec<&Tensor> = self.out.iter().collect();
+        let mut read = [read, &[self.x_largest, self.w_largest]].concat();
+        read.extend(self.bias);
+        check_written(op, &written, &read)?;
+
+        let target = int8::Target {
+            out: &views_mut(op, self.out)?,
+            bias: &views(op, self.bias)?,
+            accumulates: self.accumulates,
             x_largest: self.x_largest.view(op)?,
             w_largest: self.w_largest.view(op)?,
-        })
+        };
+        launcher(&device, &target)
     }
 }
 
@@ -134,24 +173,63 @@ fn int8_operand_(
     })
 }
 
-fn int8_matmul_(target: &ffi::Int8Target<'_>, x: &Tensor, w: &Tensor, tile: i64) -> Result<()> {
+fn int8_gated_(
+    out: &Tensor,
+    rounded: &Tensor,
+    largest: &Tensor,
+    source: &ffi::Int8Gated<'_>,
+) -> Result<()> {
+    let op = int8::GATED;
+    guard(op, || {
+        let device = gpu_of(op, "rounded", rounded)?;
+        let mut read = vec![source.gate, source.up];
+        read.extend(source.grad.iter().chain(source.column_scales));
+        check_written(op, &[out, rounded, largest], &read)?;
+
+        let source = int8::Gated {
+            gate: source.gate.view(op)?,
+            up: source.up.view(op)?,
+            grad: views(op, source.grad)?.pop(),
+            kind: source.kind,
+            column_scales: views(op, source.column_scales)?.pop(),
+        };
+        int8::gated(
+            &device,
+            &source,
+            &out.view_mut(op)?,
+            &rounded.view_mut(op)?,
+            &largest.view_mut(op)?,
+        )
+    })
+}
+
+fn int8_matmul_(
+    target: &ffi::Int8Target<'_>,
+    x: &Tensor,
+    w: &Tensor,
+    adapters: &ffi::Int8Adapters<'_>,
+    tile: i64,
+) -> Result<()> {
     let op = int8::MATMUL;
     guard(op, || {
-        let device = gpu_of(op, "out", target.out)?;
-        int8::matmul(
-            &device,
-            &target.views(op, &[x, w])?,
-            &x.view(op)?,
-            &w.view(op)?,
-            tile,
-        )
+        let mut read = vec![x, w];
+        read.extend(adapters.h.iter().chain(adapters.b));
+        let adapters = int8::Adapters {
+            h: &views(op, adapters.h)?,
+            b: &views(op, adapters.b)?,
+            scaling: adapters.scaling,
+        };
+        target.launch(op, &read, |device, target| {
+            int8::matmul(device, target, &x.view(op)?, &w.view(op)?, &adapters, tile)
+        })
     })
 }
 
 fn int8_scale_(target: &ffi::Int8Target<'_>, sums: &Tensor) -> Result<()> {
     let op = int8::SCALE;
     guard(op, || {
-        let device = gpu_of(op, "out", target.out)?;
-        int8::scale(&device, &target.views(op, &[sums])?, &sums.view(op)?)
+        target.launch(op, &[sums], |device, target| {
+            int8::scale(device, target, &sums.view(op)?)
+        })
     })
 }

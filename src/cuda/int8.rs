@@ -4,17 +4,19 @@
 
 use super::decode_blocks::{BlockFormat, Format};
 use super::tile::{
-    DECODE_TABLE, INT8_ROTATED, INT8_ROW_ROUNDS, INT8_ROW_THREADS, INT8_SCALE_THREADS, INT8_STAGES,
-    INT8_STEP, INT8_STRIP, INT8_STRIP_PITCH, INT8_TILE_ROWS,
+    DECODE_TABLE, INT8_OUTPUTS, INT8_ROTATED, INT8_ROW_ROUNDS, INT8_ROW_THREADS,
+    INT8_SCALE_THREADS, INT8_STAGES, INT8_STEP, INT8_STRIP, INT8_STRIP_PITCH, INT8_TILE_ROWS,
 };
 use super::{Machine, launch, name};
 use crate::error::Result;
+use crate::ops::layers::gated::Activation;
 use crate::refuse;
 use crate::tensor::{DType, Device, TensorMut, TensorRef, shape};
 use std::ffi::c_void;
 use std::ptr::null;
 
 pub const OPERAND: &str = "_int8_operand_";
+pub const GATED: &str = "_int8_gated_";
 pub const MATMUL: &str = "_int8_matmul_";
 pub const SCALE: &str = "_int8_scale_";
 
@@ -31,7 +33,7 @@ pub fn kernel_names() -> Vec<String> {
         names.extend(["rows", "columns"].map(|lines| format!("tsugi_int8_{lines}_{stored}")));
     }
     for dtype in ["bf16", "f16"] {
-        names.push(format!("tsugi_int8_scale_{dtype}"));
+        names.extend(["gated", "scale"].map(|stem| format!("tsugi_int8_{stem}_{dtype}")));
         names.extend(TILES.map(|tile| format!("tsugi_int8_matmul_{dtype}_n{tile}")));
     }
     names
@@ -170,34 +172,30 @@ pub fn operand(
             "rounded has {lines} rows; if transposed, they must be a multiple of {INT8_ROTATED}"
         );
     }
-    let column_scales = match &source.column_scales {
-        None => null(),
-        Some(_) if source.transposed => refuse!(
+    if source.transposed && source.column_scales.is_some() {
+        refuse!(
             OPERAND,
             "column_scales is given; a transposed operand has none"
-        ),
-        Some(scales) => check.vectors("column_scales", scales, DType::BF16, columns)?,
-    };
+        );
+    }
 
     let mut params = OperandParams {
-        stored: null(),
-        column_scales,
-        codes: check.vectors("rounded", rounded.view(), DType::U8, lines * depth)?,
-        largest: check.vectors("largest", largest.view(), DType::F32, lines)?,
         rows: rows as i32,
         columns: columns as i32,
         divides: source.divides.into(),
-        measures: 0,
-        four_bits: FourBits::default(),
-        format: BlockFormat::default(),
+        ..OperandParams::of(check, rounded, largest, source.column_scales.as_ref())?
     };
     let reader = describe_stored(check, source, &mut params)?;
-
     if !source.transposed {
-        let kernel = format!("tsugi_int8_rows_{reader}");
-        let threads = columns.div_ceil(8 * INT8_ROW_ROUNDS).next_multiple_of(32);
-        // SAFETY: the kernel takes OperandParams, whose addresses are those of checked tensors.
-        return unsafe { launch(machine, OPERAND, &kernel, [rows, 1, 1], threads, 0, &params) };
+        // SAFETY: the addresses are those of checked tensors.
+        return unsafe {
+            round_rows(
+                machine,
+                OPERAND,
+                &format!("tsugi_int8_rows_{reader}"),
+                &params,
+            )
+        };
     }
 
     let kernel = format!("tsugi_int8_columns_{reader}");
@@ -205,10 +203,81 @@ pub fn operand(
     let shared = INT8_ROTATED * INT8_STRIP_PITCH * size_of::<f32>();
     for measures in [1, 0] {
         params.measures = measures;
-        // SAFETY: as above.
+        // SAFETY: the kernel takes OperandParams, whose addresses are those of checked tensors.
         unsafe { launch(machine, OPERAND, &kernel, grid, INT8_STRIP, shared, &params)? };
     }
     Ok(())
+}
+
+/// The inputs of an MLP's gated activation, or with `grad` of its gradients.
+pub struct Gated<'a> {
+    pub gate: TensorRef<'a>,
+    pub up: TensorRef<'a>,
+    pub grad: Option<TensorRef<'a>>,
+    /// As for `_gated`.
+    pub kind: i64,
+    /// The result is divided by them before it is rounded.
+    pub column_scales: Option<TensorRef<'a>>,
+}
+
+/// Writes the result of `_gated` and its operand. With `grad`, they have the rows of `d_gate`, and then those of `d_up`.
+pub fn gated(
+    machine: &dyn Machine,
+    source: &Gated<'_>,
+    out: &TensorMut<'_>,
+    rounded: &TensorMut<'_>,
+    largest: &TensorMut<'_>,
+) -> Result<()> {
+    let check = Checker {
+        op: GATED,
+        device: rounded.view().device(),
+    };
+    let (rows, columns) = check.operand("gate", &source.gate)?;
+    let dtype = check.half("gate", &source.gate)?;
+    let lines = rows * (1 + usize::from(source.grad.is_some()));
+    if check.operand("rounded", rounded.view())? != (lines, columns) {
+        let sizes = shape(rounded.view().sizes());
+        refuse!(GATED, "rounded is {sizes}; it must be [{lines}, {columns}]");
+    }
+
+    let input = |name, tensor| check.vectors(name, tensor, dtype, rows * columns);
+    let gated = GatedSource {
+        up: input("up", &source.up)?,
+        grad: source
+            .grad
+            .as_ref()
+            .map_or(Ok(null()), |grad| input("grad", grad))?,
+        out: check.vectors("out", out.view(), dtype, lines * columns)?,
+        is_gelu: (Activation::checked(GATED, source.kind)? == Activation::Gelu).into(),
+    };
+    let params = OperandParams {
+        stored: input("gate", &source.gate)?,
+        divides: 1,
+        gated,
+        ..OperandParams::of(check, rounded, largest, source.column_scales.as_ref())?
+    };
+
+    let kernel = format!("tsugi_int8_gated_{}", name(GATED, dtype)?);
+    // SAFETY: the addresses are those of checked tensors.
+    unsafe { round_rows(machine, GATED, &kernel, &params) }
+}
+
+/// Launches a block for each row.
+///
+/// # Safety
+/// The kernel takes these parameters, and their addresses have the sizes that it reads and writes.
+unsafe fn round_rows(
+    machine: &dyn Machine,
+    op: &'static str,
+    kernel: &str,
+    params: &OperandParams,
+) -> Result<()> {
+    let grid = [params.rows as usize, 1, 1];
+    let threads = (params.columns as usize)
+        .div_ceil(8 * INT8_ROW_ROUNDS)
+        .next_multiple_of(32);
+    // SAFETY: guaranteed by the caller.
+    unsafe { launch(machine, op, kernel, grid, threads, 0, params) }
 }
 
 /// Checks the stored matrix and puts it into the parameters. Returns the name of the kernels that read it.
@@ -286,44 +355,129 @@ fn four_bits(
     Ok(described)
 }
 
-/// The matrix to which a product is added, and the largest magnitudes of its operands.
+/// The outputs of the layers that share a matmul, and the largest magnitudes of its operands.
 pub struct Target<'a> {
-    pub out: TensorMut<'a>,
+    pub out: &'a [TensorMut<'a>],
+    /// One for each output, or none.
+    pub bias: &'a [TensorRef<'a>],
+    /// Whether the product is added to the outputs. They then have no bias.
+    pub accumulates: bool,
     pub x_largest: TensorRef<'a>,
     pub w_largest: TensorRef<'a>,
 }
 
 impl Target<'_> {
-    /// Returns the checker for the other tensors, the parameters, and the dtype's name.
-    fn checked(&self, op: &'static str) -> Result<(Checker, ResultParams, &'static str)> {
-        let out = self.out.view();
+    /// Returns the checker for the other tensors, the parameters, and the outputs' dtype.
+    fn checked(&self, op: &'static str) -> Result<(Checker, ResultParams, DType)> {
+        let (count, biases) = (self.out.len(), self.bias.len());
+        let Some(leading) = self.out.first().filter(|_| count <= INT8_OUTPUTS) else {
+            refuse!(
+                op,
+                "out has {count} tensors; it must have 1 to {INT8_OUTPUTS}"
+            );
+        };
+        if biases != 0 && (biases != count || self.accumulates) {
+            refuse!(
+                op,
+                "bias has {biases} tensors; it must have none, or {count} unless the call accumulates"
+            );
+        }
         let check = Checker {
             op,
-            device: out.device(),
+            device: leading.view().device(),
         };
-        let (rows, columns) = check.matrix("out", out)?;
-        let dtype = check.half("out", out)?;
+        let (rows, _) = check.matrix("out", leading.view())?;
+        let dtype = check.half("out", leading.view())?;
+
+        let mut outputs = [OutputParams::default(); INT8_OUTPUTS];
+        let mut total = 0;
+        for (index, (output, out)) in outputs.iter_mut().zip(self.out).enumerate() {
+            let (_, columns) = check.matrix("out", out.view())?;
+            output.out = check.vectors("out", out.view(), dtype, rows * columns)?;
+            (output.first, output.columns) = (total as i32, columns as i32);
+            if self.accumulates {
+                (output.base, output.base_pitch) = (output.out, output.columns);
+            } else if let Some(bias) = self.bias.get(index) {
+                output.base = check.vectors("bias", bias, dtype, columns)?;
+            }
+            total += columns;
+        }
+        for unused in outputs.iter_mut().skip(count) {
+            unused.first = total as i32;
+        }
+
         let params = ResultParams {
-            out: check.vectors("out", out, dtype, rows * columns)?,
+            outputs,
             x_largest: check.elements("x_largest", &self.x_largest, DType::F32, rows)?,
-            w_largest: check.vectors("w_largest", &self.w_largest, DType::F32, columns)?,
+            w_largest: check.vectors("w_largest", &self.w_largest, DType::F32, total)?,
             rows: rows as i32,
-            columns: columns as i32,
+            columns: total as i32,
         };
-        Ok((check, params, name(op, dtype)?))
+        Ok((check, params, dtype))
     }
 }
 
-/// Adds the product of two operands. `tile` is one of [`TILES`].
+/// The terms `scaling h B^T` that the epilogue adds: one for each output, or none.
+#[derive(Default)]
+pub struct Adapters<'a> {
+    pub h: &'a [TensorRef<'a>],
+    pub b: &'a [TensorRef<'a>],
+    pub scaling: &'a [f64],
+}
+
+impl Adapters<'_> {
+    /// Checks the adapters of outputs of this dtype, and puts them into the parameters.
+    fn describe(
+        &self,
+        check: Checker,
+        dtype: DType,
+        rows: usize,
+        outputs: &mut [OutputParams],
+    ) -> Result<()> {
+        let (counts, count) = (
+            [self.h.len(), self.b.len(), self.scaling.len()],
+            outputs.len(),
+        );
+        if counts != [0; 3] && counts != [count; 3] {
+            refuse!(
+                MATMUL,
+                "h, B and scaling have {counts:?} entries; all must have {count}, or none"
+            );
+        }
+
+        let terms = self.h.iter().zip(self.b).zip(self.scaling);
+        for (output, ((h, b), scaling)) in outputs.iter_mut().zip(terms) {
+            let rank = h.last();
+            if !(rank.is_multiple_of(4) && rank <= LONGEST) {
+                refuse!(
+                    MATMUL,
+                    "h has {rank} columns; they must be a multiple of 4, up to {LONGEST}"
+                );
+            }
+            let is_float32 = h.dtype() == DType::F32;
+            let own = if is_float32 { DType::F32 } else { dtype };
+            output.h = check.vectors("h", h, own, rows * rank)?;
+            output.b = check.vectors("B", b, own, output.columns as usize * rank)?;
+            output.rank = rank as i32;
+            output.has_float32_adapter = is_float32.into();
+            output.scaling = *scaling as f32;
+        }
+        Ok(())
+    }
+}
+
+/// Multiplies two operands. `tile` is one of [`TILES`].
 pub fn matmul(
     machine: &dyn Machine,
     target: &Target<'_>,
     x: &TensorRef<'_>,
     w: &TensorRef<'_>,
+    adapters: &Adapters<'_>,
     tile: i64,
 ) -> Result<()> {
-    let (check, result, dtype) = target.checked(MATMUL)?;
+    let (check, mut result, dtype) = target.checked(MATMUL)?;
     let (rows, columns) = (result.rows as usize, result.columns as usize);
+    adapters.describe(check, dtype, rows, &mut result.outputs[..target.out.len()])?;
     let (_, depth) = check.operand("x", x)?;
     let Some(tile) = TILES.into_iter().find(|known| *known as i64 == tile) else {
         refuse!(MATMUL, "tile is {tile}; it must be one of {TILES:?}");
@@ -335,21 +489,21 @@ pub fn matmul(
         depth: depth as i32,
     };
 
-    let kernel = format!("tsugi_int8_matmul_{dtype}_n{tile}");
+    let kernel = format!("tsugi_int8_matmul_{}_n{tile}", name(MATMUL, dtype)?);
     let grid = [rows.div_ceil(INT8_TILE_ROWS) * columns.div_ceil(tile), 1, 1];
     let shared = INT8_STAGES * (INT8_TILE_ROWS + tile) * INT8_STEP;
     // SAFETY: the kernel takes MatmulParams, whose addresses are those of checked tensors.
     unsafe { launch(machine, MATMUL, &kernel, grid, tile, shared, &params) }
 }
 
-/// Adds a product whose int32 sums another library has computed.
+/// Writes a product whose int32 sums another library has computed.
 pub fn scale(machine: &dyn Machine, target: &Target<'_>, sums: &TensorRef<'_>) -> Result<()> {
     let (check, result, dtype) = target.checked(SCALE)?;
     let (rows, columns) = (result.rows as usize, result.columns as usize);
     let sums = check.vectors("sums", sums, DType::I32, rows * columns)?;
     let params = ScaleParams { result, sums };
 
-    let kernel = format!("tsugi_int8_scale_{dtype}");
+    let kernel = format!("tsugi_int8_scale_{}", name(SCALE, dtype)?);
     let grid = [rows, columns.div_ceil(8 * INT8_SCALE_THREADS), 1];
     // SAFETY: the kernel takes ScaleParams, whose addresses are those of checked tensors.
     unsafe {
@@ -365,7 +519,7 @@ pub fn scale(machine: &dyn Machine, target: &Target<'_>, sums: &TensorRef<'_>) -
     }
 }
 
-/// Mirrors the struct in `kernels/int8_operand.cu`, as does the next.
+/// Mirrors the struct in `kernels/int8_operand.cu`, as do the next two.
 #[repr(C)]
 #[derive(Default)]
 struct FourBits {
@@ -378,6 +532,16 @@ struct FourBits {
 }
 
 #[repr(C)]
+#[derive(Default)]
+struct GatedSource {
+    up: *const c_void,
+    grad: *const c_void,
+    out: *const c_void,
+    is_gelu: i32,
+}
+
+#[repr(C)]
+#[derive(Default)]
 struct OperandParams {
     stored: *const c_void,
     column_scales: *const c_void,
@@ -387,14 +551,51 @@ struct OperandParams {
     columns: i32,
     divides: i32,
     measures: i32,
+    gated: GatedSource,
     four_bits: FourBits,
     format: BlockFormat,
 }
 
-/// Mirrors the struct in `kernels/int8_result.cuh`.
+impl OperandParams {
+    /// Describes an operand that is not transposed, without the matrix from which it is made.
+    fn of(
+        check: Checker,
+        rounded: &TensorMut<'_>,
+        largest: &TensorMut<'_>,
+        column_scales: Option<&TensorRef<'_>>,
+    ) -> Result<Self> {
+        let (lines, depth) = check.operand("rounded", rounded.view())?;
+        let scales = |scales| check.vectors("column_scales", scales, DType::BF16, depth);
+        Ok(OperandParams {
+            column_scales: column_scales.map_or(Ok(null()), scales)?,
+            codes: check.vectors("rounded", rounded.view(), DType::U8, lines * depth)?,
+            largest: check.vectors("largest", largest.view(), DType::F32, lines)?,
+            rows: lines as i32,
+            columns: depth as i32,
+            ..OperandParams::default()
+        })
+    }
+}
+
+/// Mirrors the struct in `kernels/int8_result.cuh`, as does the next.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct OutputParams {
+    out: *const c_void,
+    base: *const c_void,
+    h: *const c_void,
+    b: *const c_void,
+    first: i32,
+    columns: i32,
+    base_pitch: i32,
+    rank: i32,
+    has_float32_adapter: i32,
+    scaling: f32,
+}
+
 #[repr(C)]
 struct ResultParams {
-    out: *const c_void,
+    outputs: [OutputParams; INT8_OUTPUTS],
     x_largest: *const c_void,
     w_largest: *const c_void,
     rows: i32,
@@ -417,6 +618,6 @@ struct ScaleParams {
     sums: *const c_void,
 }
 
-const _: () = assert!(size_of::<OperandParams>() == 504);
-const _: () = assert!(size_of::<MatmulParams>() == 56);
-const _: () = assert!(size_of::<ScaleParams>() == 40);
+const _: () = assert!(size_of::<OperandParams>() == 536);
+const _: () = assert!(size_of::<MatmulParams>() == 216);
+const _: () = assert!(size_of::<ScaleParams>() == 200);

@@ -279,6 +279,18 @@ def test_a_graph_with_a_fault_of_a_tenth_is_not_trusted(fault, monkeypatch):
     assert_stays_eager(Pair(Step(fields=SMALL)), "differs from an eager pass")
 
 
+def test_the_environment_turns_graphs_off_unless_the_option_is_given(monkeypatch):
+    pair = Pair(Step(fields=SMALL))
+    monkeypatch.setenv("TSUGI_KPOOL_GRAPHS", "no")
+    with pytest.raises(ValueError, match="TSUGI_KPOOL_GRAPHS is 'no', expected 0 or 1"):
+        loss_of(pair.model, chat_batch(0))
+
+    monkeypatch.setenv("TSUGI_KPOOL_GRAPHS", "0")
+    assert_stays_eager(pair, "TSUGI_KPOOL_GRAPHS is 0")
+    use_backend(pair.model, graphs=True)
+    pair.captured()
+
+
 def test_a_busy_gpu_gets_no_graph(monkeypatch):
     monkeypatch.setattr(torch.cuda.Event, "elapsed_time", lambda *_: 1e6)
     assert_stays_eager(Pair(Step(fields=SMALL)), "does not wait for the host")

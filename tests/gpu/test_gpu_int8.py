@@ -28,10 +28,11 @@ from support.stand_in import int8_formulas
 from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.frozen import base_layer, gpu_int8
 from tsugi_kpool.backend.rewrites import int8_forward
-from tsugi_kpool.backend.rewrites.graphs import state
-from tsugi_kpool.ops import autograd, int8_matmul, selftest, selftest_families, selftest_int8, selftest_times
+from tsugi_kpool.backend.rewrites.graphs import capture, state
+from tsugi_kpool.ops import autograd, int8_matmul, lora, selftest, selftest_families, selftest_int8, selftest_times
 from tsugi_kpool.ops.frozen import Dense, Stored
 from tsugi_kpool.ops.int8 import OnGpu
+from tsugi_kpool.ops.int8_matmul import LowRank, Projection
 
 pytestmark = once_as(75, 80)
 #: For the tests that do not depend on the matmul, which is cuBLASLt's on a T4.
@@ -50,12 +51,13 @@ def int8_pays_at_any_size(request):
 
 @contextlib.contextmanager
 def int8_calls():
-    """Collect the input, the decision and the direction of each matmul in int8."""
+    """Collect the input, the decision and the direction of each layer's matmul in int8."""
     found = []
 
     def record(op, *args, **options):
-        if op is int8_matmul.add_matmul:
-            found.append((args[1].detach().flatten(0, -2), args[3], args[4]))
+        if op in (int8_matmul.project, int8_matmul.input_gradient):
+            is_backward = op is int8_matmul.input_gradient
+            found.extend([(args[0].detach().flatten(0, -2), args[2], is_backward)] * (is_backward or len(args[1])))
         return op(*args, **options)
 
     autograd.interceptors.append(record)
@@ -86,6 +88,13 @@ STEPS = {
     "float16": Step("qwen3", fields=SMALL, dtype=torch.float16, autocast=torch.float16, rows="documents"),
     "padded": Step("gemma3_text", fields=SMALL, options=dict(logits=False, packing=False)),
     "joined projections": Step("phi3", fields=SMALL),
+    "adapters on q and v": Step("qwen2", fields=SMALL, lora=dict(target_modules=["q_proj", "v_proj"])),
+    "kbit with an adapter on o": Step(fields=SMALL, weights="kbit", lora=dict(target_modules=["o_proj"])),
+    "GGUF with an adapter on up": Step(
+        fields=SMALL | dict(num_hidden_layers=2), weights=("Q8_0",), lora=dict(target_modules=["up_proj"])
+    ),
+    "rank 6": Step(fields=SMALL, lora=dict(r=6)),
+    "dropped products": Step(fields=SMALL, is_large=True, lora=dict(lora_dropout=0.1)),
     "MLP in slices": Step(fields=SMALL, checkpointing="plain", is_large=True),
 }
 
@@ -95,6 +104,7 @@ STEPS = {
 def test_a_step_in_int8_is_close_to_one_in_16_bits_and_never_waits(name):
     step = STEPS[name]
     model, batch = step.models()[0], batch_of(step.rows)
+    of_peft = loss_and_gradients(model, batch, step.autocast)
     with paths_of_a_real_model(step.is_large):
         use_backend(model, **step.options, int8="off", graphs=False)
         wanted = loss_and_gradients(model, batch, step.autocast)
@@ -108,14 +118,31 @@ def test_a_step_in_int8_is_close_to_one_in_16_bits_and_never_waits(name):
             ours = loss_and_gradients(model, batch, step.autocast)
 
     ((int8, reason),) = report.precisions
-    assert int8 == "all" and re.search(r"in (\d) of \1 layers .* by \d\.\d\d millinats", reason), reason
+    assert int8 == "all" and re.search(r"in (\d+) of \1 layers .* by \d\.\d\d millinats", reason), reason
     assert f"int8: all, because {reason} (x2)" in str(report)
     assert {route.endswith("with int8") for route in re.search("routes: (.*)", str(report))[1].split(", ")} == {True}
     assert min(directions(found)) >= 3 and calls.waits_in_mid_step() <= waits
     assert 0.005 < worst_error(ours, wanted) < 0.12
+    assert "lora_dropout" in step.lora or worst_error(ours, of_peft) < 0.12  # PEFT draws other masks
 
 
-def test_the_projections_of_one_input_share_its_operand():
+@once
+def test_several_adapters_with_row_weights_share_the_epilogue():
+    x, weight = (torch.randn(rows, 64, dtype=HALF, device=GPU) for rows in (40, 128))
+    A, B = (
+        [torch.randn(shape, device=GPU) for shape in shapes] for shapes in ([(4, 64), (8, 64)], [(128, 4), (128, 8)])
+    )
+    row_weights, scalings = torch.rand(40, 2, device=GPU), [0.5, -0.25]
+    how = OnGpu(int8_matmul.TILES[0], True, torch.ones(64, dtype=torch.bfloat16, device=GPU), torch.arange(1).cuda())
+
+    layer = lora.Layer(A, B, scalings, row_weights=row_weights, weight=Dense(weight), on_gpu=how)
+    terms = (
+        own[:, None] * scaling * x.float() @ a.T @ b.T for a, b, scaling, own in zip(A, B, scalings, row_weights.T)
+    )
+    assert worst_error(lora.compute(x, lora.Group(lora.KERNELS, [layer])), [x @ weight.T + sum(terms)]) < 0.02
+
+
+def test_the_projections_of_one_input_share_a_matmul_and_the_activation_writes_its_operands():
     model = Step(fields=SMALL).models()[0]
     use_backend(model, **LEAN, graphs=False)
     for _ in range(2):
@@ -123,7 +150,17 @@ def test_the_projections_of_one_input_share_its_operand():
 
     # The first layer's input needs no gradient. A column is measured and then written.
     launches = {name.split("_")[2]: count for name, count in calls.counts().items() if "tsugi_int8" in name}
-    assert launches == {"rows": (4 + 7) + 4, "columns": 2 * 4, "scale" if IS_T4 else "matmul": 7 + 4}
+    assert launches == {"rows": (3 + 7) + 2, "gated": 2, "columns": 2 * 4, "scale" if IS_T4 else "matmul": 4 + 4}
+    assert not has_called("lora_expand")
+
+
+@once
+def test_a_prepared_operand_serves_only_unchanged_values():
+    gate, up, weight = (torch.randn(64, 64, dtype=HALF, device=GPU) for _ in range(3))
+    how = OnGpu(int8_matmul.CUBLAS, True, None, None)
+    d_gate, d_up = int8_matmul.gated_backward(up, gate, up, 0)
+    for grad in (d_up.T, d_gate.mul_(2), d_up):
+        assert worst_error([int8_matmul.input_gradient(grad, Dense(weight), how, None)], [grad @ weight]) < 0.03
 
 
 @once
@@ -143,9 +180,8 @@ def test_the_first_tokens_are_exact(rows):
     (exact,) = x[how.exact_rows].unique(dim=0)
     assert (x == exact).all(1).sum() == len(how.exact_rows)
 
-    y = x.new_zeros(len(x), 64)
     weight, _ = gpu_int8.weight_of_layer(model.get_base_model().model.layers[0].self_attn.q_proj.base_layer)
-    int8_matmul.add_matmul(y, x, weight, how, is_backward=False)
+    (y,) = int8_matmul.project(x, [Projection(weight, 64)], how)
     assert y[how.exact_rows].equal(weight.forward(x[how.exact_rows]))
 
 
@@ -264,7 +300,8 @@ def test_the_self_test_times_each_method_and_16_bits(is_quantized, monkeypatch):
 FAULTS = {
     "rows": lambda name, args: name == "_int8_operand_" and not args[3] and args[1].mul_(1.1) is not None,
     "columns": lambda name, args: name == "_int8_operand_" and args[3] and args[1].mul_(1.1) is not None,
-    "matmul": lambda name, args: name in ("_int8_matmul_", "_int8_scale_") and args[0].mul_(1.1) is not None,
+    "matmul": lambda name, args: name in ("_int8_matmul_", "_int8_scale_") and args[0][0].mul_(1.1) is not None,
+    "gated": lambda name, args: name == "_int8_gated_" and args[2].mul_(1.1) is not None,
 }
 
 
@@ -279,14 +316,15 @@ def with_fault(fault, monkeypatch):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_self_test_notices_a_fault_of_a_tenth(fault, monkeypatch):
-    case = next(selftest_families.CASES["int8"](GPU))
+    case = [*selftest_families.CASES["int8"](GPU)][-(fault == "gated")]
     assert case.error(case.ours, GPU) < case.limit / 1.5
     with_fault(fault, monkeypatch)
+    monkeypatch.setitem(selftest_families.CASES, "int8", lambda _: [case])
     assert "int8 kernels give wrong results" in selftest_families._check_results(GPU, "int8").fault
 
 
 @once
-@pytest.mark.sample(1)
+@pytest.mark.sample(1, of="faults of int8 in a step")
 @pytest.mark.parametrize("fault", [None, *FAULTS])
 def test_check_backend_notices_a_fault_of_a_tenth(fault, monkeypatch):
     model = Step(fields=SMALL).models()[0]
@@ -297,6 +335,22 @@ def test_check_backend_notices_a_fault_of_a_tenth(fault, monkeypatch):
         check = check_backend(model, on_gpu(chat_batch(0)))
     (worst,) = (each for each in check.further if each.subject == "worst int8 GEMM")
     assert check.agrees == (fault is None) == (worst.difference < 0.03)
+
+
+@once
+@pytest.mark.sample(1, of="faults of int8 in a step")
+def test_check_backend_notices_a_fault_of_a_tenth_in_the_epilogue(monkeypatch):
+    def native(op, *args):
+        is_matmul = op._opname == "_int8_matmul_"
+        op(*args[:-2], [1.1 * each for each in args[-2]], args[-1]) if is_matmul else op(*args)
+
+    model = Step(fields=SMALL).models()[0]
+    use_backend(model, **LEAN, int8="all")
+    monkeypatch.setattr(int8_matmul, "native", native)
+    with torch.autocast("cuda", HALF):
+        check = check_backend(model, on_gpu(chat_batch(0)))
+    (worst,) = (each for each in check.further if each.subject == "worst bias and adapter of an int8 GEMM")
+    assert not check.agrees and worst.difference > 0.09
 
 
 # ---- operands --------------------------------------------------------------------------------------------------------
@@ -324,17 +378,20 @@ def test_the_weight_of_bitsandbytes_is_read_as_it_decodes_it(kind, is_nested, bl
 
 @once
 @pytest.mark.skipif(not IS_STAND_IN, reason="the formulas read the device's memory")
-@pytest.mark.parametrize("is_backward", [False, True])
-def test_the_formulas_of_the_benchmark_round_as_the_kernels_do(is_backward):
-    x, weight = (torch.randn(rows, 128, dtype=HALF, device=GPU) for rows in (40, 128))
+def test_the_formulas_of_the_benchmark_round_as_the_kernels_do():
+    x, weight, h, B = (
+        torch.randn(shape, dtype=HALF, device=GPU) for shape in [(40, 128), (128, 128), (40, 8), (128, 8)]
+    )
     scales = torch.rand(128, dtype=torch.bfloat16, device=GPU) + 0.5
-    how = OnGpu(int8_matmul.CUBLAS, True, scales, torch.tensor([0, 9], device=GPU))
+    how = OnGpu(int8_matmul.TILES[0], True, scales, torch.tensor([0, 9], device=GPU))
 
-    by_kernels, by_formulas = torch.ones_like(x), torch.ones_like(x)
-    int8_matmul.add_matmul(by_kernels, x, Dense(weight), how, is_backward)
-    int8_formulas.add_matmul({}, by_formulas, x, Dense(weight), how, is_backward)
-    exact = 1 + x.float() @ (weight if is_backward else weight.T).float()
-    assert worst_error([by_formulas], [by_kernels]) < worst_error([by_kernels], [exact]) / 10
+    def both_passes(matmuls):
+        projection = Projection(Dense(weight), 128, x[0], LowRank(h, B, 2.0))
+        return [*matmuls.project(x, [projection], how), matmuls.input_gradient(x, Dense(weight), how, x.clone())]
+
+    exact = x.float() @ weight.float().T + x[0] + 2 * h.float() @ B.float().T, x + x.float() @ weight.float()
+    for by_formulas, by_kernels, wanted in zip(both_passes(int8_formulas.Formulas()), both_passes(int8_matmul), exact):
+        assert worst_error([by_formulas], [by_kernels]) < worst_error([by_kernels], [wanted]) / 10
 
 
 @once
@@ -358,12 +415,33 @@ def test_a_wrong_argument_is_named(change, words):
         torch.ops.tsugi._int8_operand_(*given, False, [], 0, [], [], [])
 
 
+@once
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        (dict(out=[]), "out has 0 tensors"),
+        (dict(out=[torch.empty(20, 64, dtype=HALF), torch.empty(21, 64, dtype=HALF)]), r"out is \[21, 64\]"),
+        (dict(bias=[torch.empty(64, dtype=HALF)], accumulates=True), "bias has 1 tensors"),
+        (dict(h=[torch.empty(20, 6)]), "h has 6 columns"),
+        (dict(B=[torch.empty(64, 4, dtype=HALF)]), r"B is \[64, 4\] of bfloat16"),
+        (dict(scaling=[]), r"h, B and scaling have \[1, 1, 0\] entries"),
+    ],
+)
+def test_a_wrong_argument_of_the_matmul_is_named(change, words):
+    x, w = (torch.empty(rows, 64, dtype=torch.uint8) for rows in (20, 64))
+    named = dict(out=[torch.empty(20, 64, dtype=HALF)], bias=[], accumulates=False, x_largest=torch.empty(20))
+    named |= dict(w_largest=torch.empty(64), x=x, w=w, h=[torch.empty(20, 4)], B=[torch.empty(64, 4)], scaling=[1.0])
+    given = torch.utils._pytree.tree_map_only(torch.Tensor, torch.Tensor.cuda, [*(named | change).values()])
+    with pytest.raises(RuntimeError, match=f"_int8_matmul_: {words}"):
+        torch.ops.tsugi._int8_matmul_(*given, 128)
+
+
 # ---- graphs ----------------------------------------------------------------------------------------------------------
 
 
 @once
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("name", ["dense", "NF4 with checkpointing"])
+@pytest.mark.parametrize("name", ["dense", "NF4 with checkpointing", "adapters on q and v"])
 def test_a_graph_replays_int8_with_the_first_tokens_of_each_batch(name):
     calls.stop()  # the profiler cannot watch a capture
     pair = Pair(STEPS[name]).captured()
@@ -391,3 +469,12 @@ def test_the_end_of_int8_is_noticed_by_its_part_of_the_key(has_part, monkeypatch
 
     loss_of(pair.model, chat_batch(8))
     assert replays(pair.report) == (2 if has_part else 3)
+
+
+@once
+def test_the_check_of_a_graph_allows_rounding_in_int8_but_no_fault_of_a_tenth():
+    wanted, noise = torch.randn(2, 4096, device=GPU)
+    verdicts = [
+        capture.agree([each], [wanted], capture._TOLERANCE_IN_INT8) for each in (wanted + noise / 5, 1.1 * wanted)
+    ]
+    assert verdicts == [True, False]

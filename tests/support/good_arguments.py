@@ -21,7 +21,7 @@ CPU_ONLY += ("_experts", "_experts_backward")
 RECURRENT = tuple(op + end for op in ("_causal_conv", "_delta_rule", "_mamba2_scan") for end in ("", "_backward"))
 OF_HEAD = ("_head_backward", "_head_loss")
 CPU_ONLY += RECURRENT + OF_HEAD
-CUDA_ONLY = ("_decode_blocks_", "_int8_operand_", "_int8_matmul_", "_int8_scale_")
+CUDA_ONLY = ("_decode_blocks_", "_int8_operand_", "_int8_gated_", "_int8_matmul_", "_int8_scale_")
 OF_DECODER = (*CPU_ONLY, "_gated", "_gated_backward", "_rope", "_softmax_gradient")
 
 

@@ -21,6 +21,7 @@ from .core.calls import CALLS, Calls, DecoderCalls, warned
 from .core.options import NOT_GIVEN, Options
 from .core.refusal import Refusal
 from .frozen.dense import frozen_layers, is_experts
+from .frozen.gpu_int8 import unadapted_layers
 from .frozen.prepacking import set_prepacked
 from .frozen.quantized import BUILD_INFO
 from .report.backend_report import BackendReport
@@ -163,7 +164,8 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
 
     for backbone in backbones:
         swap(backbone, default.decoder_calls if default else DecoderCalls())
-    for module in others:
+    unadapted = [layer for backbone in backbones for layer in unadapted_layers(backbone) if layer not in heads]
+    for module in (*others, *unadapted):
         swap(module, default.frozen_calls[0] if default else Calls())
 
 

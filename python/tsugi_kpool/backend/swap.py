@@ -75,7 +75,8 @@ def use_backend(
             or True computes input gradients in int8 under any loss, ``"all"`` also any forward pass, and ``"off"`` or
             False nothing. A GPU uses int8 only in a training pass that returns nothing but a cross entropy.
         graphs: By default, a packed training pass on CUDA is replayed as a CUDA graph where the GPU would otherwise wait
-            for the host. False turns that off and frees the graphs, until it is given again.
+            for the host. False turns that off and frees the graphs, until it is given again. It overrides
+            ``TSUGI_KPOOL_GRAPHS``.
 
     Returns:
         A live, printable :class:`BackendReport`. As a context manager, it restores the previous backend on exit.

@@ -9,6 +9,7 @@ group of one. An :class:`Engine` does the arithmetic, and the node keeps only wh
 h is drop(x) A^T. dA, dB and dx also need the row weights, whose own gradient needs B and h.
 """
 
+import itertools
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -31,6 +32,7 @@ from .autograd import (
 )
 from .frozen import Dense, FrozenWeight, Operands
 from .int8 import OnGpu, Passes, forward_options, in_backward, in_forward
+from .int8_matmul import LowRank, Projection
 
 
 class Layer(NamedTuple):
@@ -99,6 +101,11 @@ class Engine:
             fakes.refusal(overload("_lora_apply"))(*operands, **options)
         return y, h, layer
 
+    def shrink(self, x: Tensor, layer: Layer) -> tuple[Tensor, Layer]:
+        """Return the last two results of :meth:`forward`."""
+        with torch._C._DisableAutocast():
+            return below_autograd(overload("lora_shrink"), x, layer.A, layer.dropout_p, layer.rng), layer
+
     def backward(self, grad: Tensor, x: Tensor, h: Tensor, layer: Layer, need: Need, dx: Tensor | None) -> Gradients:
         """If ``dx`` is given, add the gradient of x to it in place."""
         weight, options = _NO_WEIGHT if layer.weight is None else layer.weight.operands()
@@ -145,19 +152,43 @@ KERNELS = Engine()
 
 
 def forward(
-    engine: Engine, x: Tensor, layer: Layer, need: Need = NO_NEED, rounded: int8_matmul.Rounded | None = None
-) -> tuple[Tensor, Tensor, Layer]:
-    """Like :meth:`Engine.forward`. For int8 on a GPU, the engine adds the adapters to the bias alone."""
-    how, weight = layer.on_gpu, layer.weight
-    if how is None or how.column_scales is None:
-        return engine.forward(x, layer, need)
+    engine: Engine, x: Tensor, layers: Sequence[Layer], needs: Sequence[Need]
+) -> list[tuple[Tensor, Tensor, Layer]]:
+    """Return the results of :meth:`Engine.forward` for each layer. On a GPU, some may share a matmul in int8."""
+    if not x.is_cuda:
+        return [engine.forward(x, layer, need) for layer, need in zip(layers, needs)]
 
-    outputs = len(layer.B[0])
-    bias = x.new_zeros(outputs) if layer.bias is None else layer.bias
-    adapters = layer._replace(weight=None, bias=None, base=bias.expand(*x.shape[:-1], outputs))
-    y, h, multiplied = engine.forward(x, adapters, need)
-    native(int8_matmul.add_matmul, y, x, weight, how, False, rounded)
-    return y, h, layer if multiplied is adapters else multiplied._replace(weight=weight)
+    results = []
+    for in_int8, calls in itertools.groupby(zip(layers, needs), lambda call: _scales_of(call[0])):
+        if in_int8:
+            results += _forward_in_int8(engine, x, [layer for layer, _ in calls])
+        else:
+            results += [engine.forward(x, *call) for call in calls]
+    return results
+
+
+def _scales_of(layer: Layer) -> int | None:
+    """Return the identity of the column scales, if the forward matmul is in int8."""
+    return None if layer.on_gpu is None or layer.on_gpu.column_scales is None else id(layer.on_gpu.column_scales)
+
+
+def _forward_in_int8(engine: Engine, x: Tensor, layers: Sequence[Layer]) -> list[tuple[Tensor, Tensor, Layer]]:
+    shrunk = [engine.shrink(x, layer) for layer in layers]
+    projections = []
+    for layer, (h, multiplied) in zip(layers, shrunk):
+        assert layer.weight is not None
+        projections.append(Projection(layer.weight, len(layer.B[0]), layer.bias, _term_of(h, multiplied)))
+
+    outputs = native(int8_matmul.project, x, projections, layers[0].on_gpu)
+    return [(y, h, multiplied) for y, (h, multiplied) in zip(outputs, shrunk)]
+
+
+def _term_of(h: Tensor, layer: Layer) -> LowRank:
+    """Several adapters are one of their total rank."""
+    weighed = reference.weigh(h, [len(a) for a in layer.A], layer.row_weights).flatten(0, -2)
+    if len(layer.B) == 1:
+        return LowRank(weighed, layer.B[0], layer.scaling[0])
+    return LowRank(weighed, torch.cat([scaling * b for scaling, b in zip(layer.scaling, layer.B)], 1), 1.0)
 
 
 def _backward(
@@ -168,7 +199,7 @@ def _backward(
         return engine.backward(grad, x, h, layer, need, dx)
 
     found = engine.backward(grad, x, h, layer._replace(weight=None), need, dx)
-    native(int8_matmul.add_matmul, found.x, grad, layer.weight, how, True)
+    native(int8_matmul.input_gradient, grad, layer.weight, how, found.x)
     return found
 
 
@@ -273,18 +304,13 @@ class _LoraLayers(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: _Context, x: Tensor, group: Group, *_: Tensor | None) -> tuple[Tensor, ...]:
-        needs = ctx.needs_input_grad
+        needs = _needs_of(group.layers, ctx.needs_input_grad)
+        results = forward(group.engine, x, group.layers, needs)
+
         outputs: list[Tensor] = []
         saved: list[Tensor | None] = []
-        rounded: int8_matmul.Rounded = {}
-        ctx.records, end, saves_x = [], 2, False
-        for layer in group.layers:
-            start, of_A = end, end + 3
-            of_B = of_A + len(layer.A)
-            end = of_B + len(layer.B)
-            need = Need(needs[0], True in needs[of_A:of_B], True in needs[of_B:end], *needs[start:of_A])
-
-            y, h, multiplied = forward(group.engine, x, layer, need, rounded)
+        ctx.records, saves_x = [], False
+        for layer, need, (y, h, multiplied) in zip(group.layers, needs, results):
             outputs += y, h
             ctx.records.append(_save(saved, h, layer, multiplied, need))
             saves_x = saves_x or need.A
@@ -346,6 +372,19 @@ class _LoraLayers(torch.autograd.Function):
 
 
 _apply = eager_apply(_LoraLayers)
+
+
+def _needs_of(layers: Sequence[Layer], of_inputs: tuple[bool, ...]) -> list[Need]:
+    """The inputs are in the order of :func:`compute`."""
+    needs, end = [], 2
+    for layer in layers:
+        start, of_A = end, end + 3
+        of_B = of_A + len(layer.A)
+        end = of_B + len(layer.B)
+        needs.append(
+            Need(of_inputs[0], True in of_inputs[of_A:of_B], True in of_inputs[of_B:end], *of_inputs[start:of_A])
+        )
+    return needs
 
 
 def _must_be_composed(grads: Sequence[Tensor | None]) -> bool:

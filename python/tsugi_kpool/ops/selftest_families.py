@@ -17,8 +17,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from . import gguf_blocks, reference, selftest_int8, varlen
+from . import gguf_blocks, int8_matmul, reference, selftest_int8, varlen
 from .frozen import Decoded, Dense, FrozenWeight, Gguf, Stored
+from .int8 import OnGpu
+from .int8_matmul import LowRank, Projection
 from .selftest_cases import LORA, Verdict, device_name, dtype_name, judge, run_selftest
 from .selftest_times import Contest, Dtypes, Function, Noise, Timing, slower_paths, time_paths
 
@@ -247,13 +249,13 @@ def _gguf_cases(device: torch.device) -> Iterator[Case]:
 
 
 @dataclass(slots=True)
-class _FourBits(Decoded):
+class _NestedWeight(Decoded):
     """A weight as bitsandbytes stores it, with nested scales."""
 
     given: Stored
 
     @classmethod
-    def of(cls, shape: tuple[int, int], dtype: torch.dtype, *tensors: Tensor) -> "_FourBits":
+    def of(cls, shape: tuple[int, int], dtype: torch.dtype, *tensors: Tensor) -> "_NestedWeight":
         codes, indexes, table, of_scales, nested, offset = tensors
         scales = of_scales[indexes.long()] * nested.repeat_interleave(256)[: len(indexes)] + offset
         levels = table[torch.stack([codes >> 4, codes & 15], 1).long()].view(len(scales), -1)
@@ -263,38 +265,66 @@ class _FourBits(Decoded):
         return self.given
 
 
-def _weight_of(y: Tensor, x: Tensor, stored: Sequence[Tensor]) -> FrozenWeight:
+def _weight_of(outputs: int, x: Tensor, stored: Sequence[Tensor]) -> FrozenWeight:
     if len(stored) > 1:
-        return _FourBits.of((y.shape[1], x.shape[1]), x.dtype, *stored)
+        return _NestedWeight.of((outputs, x.shape[1]), x.dtype, *stored)
     if stored[0].is_floating_point():
         return Dense(stored[0])
     return Gguf(lambda: gguf_blocks.decode(stored[0], "Q6_K", x.dtype), stored[0], "Q6_K", x.shape[1])
 
 
-def _int8(method: int, scales: Tensor, y: Tensor, dx: Tensor, x: Tensor, grad: Tensor, *stored: Tensor) -> list[Tensor]:
-    return selftest_int8.both_passes(method, _weight_of(y, x, stored), scales, y, dx, x, grad)
+def _projections(x: Tensor, bias: Tensor, h: Tensor, B: Tensor, *stored: Tensor) -> list[Projection]:
+    """Two layers share the matmul. They have one weight, and differ in all else."""
+    weight = _weight_of(len(B), x, stored)
+    return [Projection(weight, len(B), own, LowRank(h, B, scaling)) for own, scaling in ((bias, 2.0), (None, -1.0))]
 
 
-def _int8_by_torch(scales: Tensor, y: Tensor, dx: Tensor, x: Tensor, grad: Tensor, *stored: Tensor) -> list[Tensor]:
-    values = _weight_of(y, x, stored).dense()
-    return [y + x @ values.T, dx + grad @ values]
+def _int8(method: int, scales: Tensor, dx: Tensor, grad: Tensor, x: Tensor, *layer: Tensor) -> list[Tensor]:
+    return selftest_int8.both_passes(method, _projections(x, *layer), scales, dx, x, grad)
+
+
+def _int8_by_torch(scales: Tensor, dx: Tensor, grad: Tensor, x: Tensor, *layer: Tensor) -> list[Tensor]:
+    bias, h, B, *stored = layer
+    values, term = _weight_of(len(B), x, stored).dense(), (h @ B.T).to(x.dtype)
+    return [x @ values.T + bias + 2 * term, x @ values.T - term, dx + grad @ values]
+
+
+def _int8_gated(method: int, scales: Tensor, gate: Tensor, up: Tensor, grad: Tensor, weight: Tensor) -> list[Tensor]:
+    """The matmuls take the operands that the activation has written."""
+    how = OnGpu(method, True, scales, torch.arange(2, device=gate.device))
+    product, gradients = int8_matmul.gated(gate, up, 0, scales), int8_matmul.gated_backward(grad, gate, up, 0)
+    outputs = int8_matmul.project(product, [Projection(Dense(weight), len(weight))], how)
+    outputs += [int8_matmul.input_gradient(each, Dense(weight), how, None) for each in gradients]
+    return [product, *gradients, *outputs]
+
+
+def _int8_gated_by_torch(scales: Tensor, gate: Tensor, up: Tensor, grad: Tensor, weight: Tensor) -> list[Tensor]:
+    product, gradients = F.silu(gate) * up, [torch.ops.aten.silu_backward(grad * up, gate), grad * F.silu(gate)]
+    return [product, *gradients, product @ weight.T, *(each @ weight for each in gradients)]
 
 
 def _int8_cases(device: torch.device) -> Iterator[Case]:
     """The tiles are partial."""
-    tokens, outputs, inputs = 139, 320, 256
+    tokens, outputs, inputs, rank = 139, 192, 256, 20
     count = outputs * inputs
     noise = gguf_blocks.random_blocks("Q8_0", count)[:, 2:].flatten()
-    four_bits = [noise[: count // 2], noise[-count // 64 :], *_noise(torch.float32, (16,), (256,), (5,), (1,))]
+    four_bits = [noise[: count // 2], noise[-count // 64 :], *_noise(torch.float32, (16,), (256,), (3,), (1,))]
     blocks = gguf_blocks.random_blocks("Q6_K", count).view(outputs, -1)
 
     weights = itertools.cycle([None, None, four_bits, [blocks]])
-    methods = selftest_int8.methods_on(device)
-    for (method, dtype), stored in zip(itertools.product([*methods * 2][:3], (torch.bfloat16, torch.float16)), weights):
-        y, dx, grad, x, weight = _noise(dtype, *[(tokens, outputs), (tokens, inputs)] * 2, (outputs, inputs))
-        scales = torch.linspace(0.7, 1.4, inputs, dtype=torch.bfloat16, device="cpu")
-        given = [scales, y, dx, x, grad, *(stored or [weight / 8])]
+    methods, halves = selftest_int8.methods_on(device), (torch.bfloat16, torch.float16)
+    scales = torch.linspace(0.7, 1.4, inputs, dtype=torch.bfloat16, device="cpu")
+    for (method, dtype), stored in zip(itertools.product([*methods * 2][:3], halves), weights):
+        dx, x, grad, bias = _noise(dtype, (tokens, inputs), (tokens, inputs), (tokens, outputs), (outputs,))
+        (weight,) = _noise(dtype, (outputs, inputs))
+        h, B = _noise(torch.float32 if dtype is torch.bfloat16 else dtype, (tokens, rank), (outputs, rank))
+        given = [scales, dx, grad, x, bias, h, B / 4, *(stored or [weight / 8])]
         yield Case(dtype_name(dtype), given, functools.partial(_int8, method), _int8_by_torch, 0.025)
+
+    for dtype in halves:
+        given = [scales, *_noise(dtype, *[(19, inputs)] * 3, (inputs, inputs))]
+        ours = functools.partial(_int8_gated, methods[0])
+        yield Case(f"gated activation in {dtype_name(dtype)}", given, ours, _int8_gated_by_torch, 0.025)
 
 
 #: The ends and the parents of segments: unrelated sequences, and a tree of shared prefixes.

@@ -1,14 +1,14 @@
 """Measures on a GPU from which width and number of tokens on int8 pays, and which matmul is the fastest there.
 
-The contest is a forward and a backward pass of a square layer, with the host's time for its launches. Its verdict has
-a sentence for each method that loses at a size, so a layer uses the first method that has none.
+The contest is a forward and a backward pass of a square layer with an adapter, with the host's time for its launches.
+Its verdict has a sentence for each method that loses at a size, so a layer uses the first method that has none.
 """
 
 import bisect
 import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -16,6 +16,7 @@ from torch import Tensor
 from . import gguf_blocks, int8_matmul
 from .frozen import Dense, FrozenWeight, Gguf
 from .int8 import OnGpu
+from .int8_matmul import LowRank, Projection
 from .selftest_cases import device_name
 from .selftest_times import fastest
 
@@ -26,6 +27,7 @@ TOKENS = (256, 512, 1024, 2048, 4096)
 _LEAST_GAIN = 1.15
 #: Stands for every quantized weight. Its first tokens take longer than bitsandbytes', which favors 16 bits.
 _FORMAT = "Q4_K"
+_RANK = 16
 
 
 @functools.cache
@@ -48,18 +50,17 @@ def paths_for(device: torch.device, is_quantized: bool, width: float, tokens: in
 
 
 def both_passes(
-    method: int, weight: FrozenWeight, scales: Tensor, y: Tensor, dx: Tensor, x: Tensor, grad: Tensor
+    method: int, projections: Sequence[Projection], scales: Tensor, dx: Tensor, x: Tensor, grad: Tensor
 ) -> list[Tensor]:
-    """Add to y and dx in int8. The first two tokens are exact."""
+    """Return the projections of x in int8, and add the first one's gradient to dx. The first two tokens are exact."""
     how = OnGpu(method, True, scales, torch.arange(2, device=x.device))
-    int8_matmul.add_matmul(y, x, weight, how, is_backward=False)
-    int8_matmul.add_matmul(dx, grad, weight, how, is_backward=True)
-    return [y, dx]
+    return [*int8_matmul.project(x, projections, how), int8_matmul.input_gradient(grad, projections[0].weight, how, dx)]
 
 
-def _in_16_bits(weight: FrozenWeight, scales: Tensor, y: Tensor, dx: Tensor, x: Tensor, grad: Tensor) -> list[Tensor]:
-    y.addmm_(x, weight.dense().T)
-    return [y, weight.add_backward(dx, grad)]
+def _in_16_bits(projections: Sequence[Projection], scales: Tensor, dx: Tensor, x: Tensor, grad: Tensor) -> list[Tensor]:
+    ((weight, _, _, term),) = projections
+    assert term is not None
+    return [(term.h @ term.B.T).addmm_(x, weight.dense().T), weight.add_backward(dx, grad)]
 
 
 def slower_paths(device: torch.device) -> dict[str, str]:
@@ -91,8 +92,9 @@ def _time(device: torch.device, is_quantized: bool, width: int, tokens: int) -> 
             weight = Gguf(decode, blocks, _FORMAT, width)
 
         ways: list[Callable[..., list[Tensor]]] = [functools.partial(both_passes, each) for each in methods_on(device)]
-        functions = [functools.partial(way, weight) for way in (*ways, _in_16_bits)]
+        projection = Projection(weight, width, None, LowRank(noise(tokens, _RANK), noise(width, _RANK), 1.0))
+        functions = [functools.partial(way, [projection]) for way in (*ways, _in_16_bits)]
         scales = torch.ones(width, dtype=torch.bfloat16, device=device)
-        return fastest(functions, [scales, *(noise(tokens, width) for _ in range(4))])
+        return fastest(functions, [scales, *(noise(tokens, width) for _ in range(3))])
     except torch.OutOfMemoryError:
         return [math.inf] * (len(methods_on(device)) + 1)

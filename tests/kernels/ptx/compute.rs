@@ -145,7 +145,7 @@ pub fn function(name: &str) -> Option<Function> {
         "cvta.to.global.u64" | "cvt.u64.u32" | "cvt.u32.u16" => |v| v[0],
         "mov.pred" => |v| v[0] & 1,
         "selp.b16" | "selp.u16" | "selp.b32" | "selp.u32" | "selp.f32" | "selp.b64"
-        | "selp.f64" => |v| if v[2] == 1 { v[0] } else { v[1] },
+        | "selp.u64" | "selp.f64" => |v| if v[2] == 1 { v[0] } else { v[1] },
         // Integer arithmetic.
         "add.s32" => |v| of_i((v[0] as i32).wrapping_add(v[1] as i32)),
         "add.s64" => |v| v[0].wrapping_add(v[1]),
@@ -214,7 +214,7 @@ pub fn function(name: &str) -> Option<Function> {
         "prmt.b32" => |v| permute(v[0], v[1], v[2]),
         // Conversions.
         "cvt.u32.u64" => |v| u64::from(v[0] as u32),
-        "cvt.u16.u32" => |v| u64::from(v[0] as u16),
+        "cvt.u16.u32" | "cvt.u16.u64" => |v| u64::from(v[0] as u16),
         "cvt.s64.s32" => |v| i64::from(v[0] as i32) as u64,
         "cvt.s32.s8" => |v| of_i(i32::from(v[0] as i8)),
         "cvt.rn.f32.s32" => |v| of_f(v[0] as i32 as f32),

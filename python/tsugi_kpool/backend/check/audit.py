@@ -7,7 +7,7 @@ what is compared with PEFT has only the usual rounding, but still every fault of
 import contextlib
 import math
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 import torch.nn.functional as F
@@ -17,10 +17,12 @@ from torch._ops import OpOverload
 from ...ops import autograd, int8_matmul
 from ...ops.frozen import FrozenWeight
 from ...ops.int8 import OnGpu
+from ...ops.int8_matmul import Projection
 from ..rewrites.base.arguments import Inputs
 from .result import Comparison
 
 _INT8, _OTHER_GEMM = "int8 GEMM", "frozen GEMM"
+_EPILOGUE = "bias and adapter of an int8 GEMM"
 _INT8_EXPERTS, _OTHER_EXPERTS = "int8 experts", "experts"
 _SPARSE, _SCREENED = "sparse output layer", "screened logits"
 _ATTENTION = "16-bit attention"
@@ -28,6 +30,7 @@ _ATTENTION = "16-bit attention"
 _BOUNDS = {
     _INT8: 0.06,
     _OTHER_GEMM: 0.02,
+    _EPILOGUE: 0.02,
     _INT8_EXPERTS: 0.08,
     _OTHER_EXPERTS: 0.03,
     _SPARSE: 0.04,
@@ -74,9 +77,10 @@ class Audit:
     def _intercept(self, op: OpOverload, *args: object, **options: object) -> object:
         if threading.current_thread() is not self._thread:
             return op(*args, **options)
-        if op is int8_matmul.add_matmul:
-            self._check_on_gpu(*args)  # type: ignore[arg-type]
-            return None
+        if op is int8_matmul.project:
+            return self._check_projections(*args)  # type: ignore[arg-type]
+        if op is int8_matmul.input_gradient:
+            return self._check_input_gradient(*args)  # type: ignore[arg-type]
 
         check = self._checks.get(op.name())
         if check is None or not all(each.is_cpu for each in args if isinstance(each, Tensor)):
@@ -121,17 +125,28 @@ class Audit:
             self._record_gemm(multiply, _by_weight(named["grad"], named, backward=True), named.get("allow_int8", False))
         return op(**named | {"allow_int8": False})
 
-    def _check_on_gpu(
-        self, out: Tensor, x: Tensor, weight: FrozenWeight, how: OnGpu, is_backward: bool, *_: object
-    ) -> None:
-        got = torch.zeros_like(out)
-        int8_matmul.add_matmul(got, x, weight, how, is_backward)
+    def _check_projections(self, x: Tensor, projections: Sequence[Projection], how: OnGpu) -> list[Tensor]:
+        """For an input of zeros, the kernel writes only what its epilogue adds."""
+        products = int8_matmul.project(x, [each._replace(bias=None, term=None) for each in projections], how)
+        results = int8_matmul.project(torch.zeros_like(x), projections, how)
 
-        values = weight.dense().float()
-        with torch.autocast("cuda", enabled=False):
-            want = (x.float() @ (values if is_backward else values.T)).view(out.shape)
-        self._record(_INT8, got, want)
-        out += want
+        for (weight, _, bias, term), product, y in zip(projections, products, results):
+            added = torch.zeros_like(y, dtype=torch.float32)
+            if bias is not None:
+                added += bias
+            if term is not None:
+                added += term.scaling * _matmul_on_gpu(term.h, term.B.T).view(y.shape)
+            self._record(_EPILOGUE, y, added)
+
+            want = _matmul_on_gpu(x, weight.dense().T)
+            self._record(_INT8, product, want)
+            y += want
+        return results
+
+    def _check_input_gradient(self, grad: Tensor, weight: FrozenWeight, how: OnGpu, dx: Tensor | None) -> Tensor:
+        want = _matmul_on_gpu(grad, weight.dense())
+        self._record(_INT8, int8_matmul.input_gradient(grad, weight, how, None), want)
+        return want.to(grad.dtype) if dx is None else dx.add_(want.view(dx.shape))
 
     def _check_quantized_linear(self, op: OpOverload, named: Inputs) -> object:
         """The operator itself decodes the weight for float32. The comparison with PEFT checks that."""
@@ -218,6 +233,11 @@ def _by_weight(x: Tensor, named: Inputs, backward: bool = False) -> Tensor:
     with _in_float32():
         linear = autograd.overload("_quantized_linear")
         return linear(x.float(), named["quantized"], None, *named["sizes"], backward, False, [], [], [])
+
+
+def _matmul_on_gpu(x: Tensor, weight: Tensor) -> Tensor:
+    with torch.autocast("cuda", enabled=False):
+        return x.float() @ weight.float()
 
 
 def _matmul(x: Tensor, weight: Tensor) -> Tensor:

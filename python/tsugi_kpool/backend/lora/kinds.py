@@ -4,8 +4,8 @@ from typing import Any, Protocol
 
 from ..core.plan import CONV1D, LINEAR, Plan
 from ..core.refusal import Refusal
-from ..frozen.dense import FrozenPlan
-from ..frozen.quantized import QUANTIZED, QuantizedPlan
+from ..frozen.gpu_int8 import UnadaptedPlan
+from ..frozen.quantized import QUANTIZED
 from .convolution import PointwisePlan
 from .embedding import EmbeddingPlan
 from .experts import ParameterPlan
@@ -41,9 +41,7 @@ KINDS: dict[str, Kind] = {
     "peft.tuners.lora.hqq.HqqLoraLinear": LinearKind(widen=True),
     "peft.tuners.lora.awq.AwqLoraLinear": LinearKind(base="quant_linear_module", widen=True),
     "peft.tuners.lora.eetq.EetqLoraLinear": LinearKind(base="quant_linear_module", widen=True),
-    LINEAR: FrozenPlan,
-    CONV1D: FrozenPlan,
-    **dict.fromkeys(QUANTIZED, QuantizedPlan),
+    **dict.fromkeys((LINEAR, CONV1D, *QUANTIZED), UnadaptedPlan),
 }
 
 #: Original class -> its accelerated subclass, filled on first use.

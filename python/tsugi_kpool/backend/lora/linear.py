@@ -168,7 +168,7 @@ class LinearPlan(Plan):
         frozen = self.frozen = read_dense(self.base) if self.dense else read_quantized(self.base, x)
         self.cast = torch.get_autocast_dtype(device_type(x)) if is_autocast(x) else None
         if frozen is not None and x.is_cuda:
-            self.on_gpu = gpu_int8.matmuls_of(self.base, frozen.weight, x, self.cast or x.dtype)
+            self.on_gpu = gpu_int8.matmuls_of(self.base, x, self.cast or x.dtype)
         if not self.has_kernels or (not x.is_cpu and self._prefers_matmuls(x, is_alone)):
             return BY_MATMULS
         if frozen is None or isinstance(row_weights, Runs):
@@ -296,7 +296,7 @@ def _by_kernels(x: Tensor, layer: Layer, cast: torch.dtype | None = None) -> Ten
         layer = _autocast(x, layer, cast)
 
     if not torch.is_grad_enabled():
-        return lora.forward(KERNELS, x if x.dtype is dtype else x.to(dtype), layer)[0]
+        return lora.forward(KERNELS, x if x.dtype is dtype else x.to(dtype), [layer], [lora.NO_NEED])[0][0]
     if not x.requires_grad:
         return lora.compute(x.to(dtype), Group(KERNELS, [layer]))[0]
 

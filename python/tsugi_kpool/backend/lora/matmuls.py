@@ -8,7 +8,6 @@ because one node for a group of layers takes far less host time than torch's nod
 """
 
 from collections.abc import Sequence
-from typing import cast
 
 import torch
 import torch.nn.functional as F
@@ -32,40 +31,46 @@ def add_adapters(y: Tensor, rows: Tensor, groups: Sequence[Adapters], may_overwr
 
     for A, B, scaling, dropout_p in groups:
         for a, b, scale in zip(A, B, scaling):
-            y, _, _ = _add_adapter(y, rows, a, b.to(dtype), scale, dropout_p, may_overwrite)
+            h, _ = _shrink(rows, a, dropout_p)
+            y = _expand(y, h, b.to(dtype), scale, may_overwrite)
     return y
 
 
-def _add_adapter(
-    y: Tensor, rows: Tensor, a: Tensor, b: Tensor, scale: float, dropout_p: float, may_overwrite: bool
-) -> tuple[Tensor, Tensor, Tensor | None]:
-    """Return the sum, h, and the dropout mask."""
+def _shrink(rows: Tensor, a: Tensor, dropout_p: float) -> tuple[Tensor, Tensor | None]:
+    """Return h and the dropout mask."""
     dropped, mask = torch.native_dropout(rows, dropout_p, True) if dropout_p else (rows, None)
-    h = F.linear(dropped, a)
+    return F.linear(dropped, a), mask
+
+
+def _expand(y: Tensor, h: Tensor, b: Tensor, scale: float, may_overwrite: bool) -> Tensor:
     if y.dtype is not h.dtype:
-        return torch.add(y, F.linear(h, b), alpha=scale).to(y.dtype), h, mask
+        return torch.add(y, F.linear(h, b), alpha=scale).to(y.dtype)
 
     add = Tensor.addmm_ if may_overwrite else torch.addmm
-    return add(y, h, b.t(), alpha=scale), h, mask
+    return add(y, h, b.t(), alpha=scale)
 
 
 class Matmuls(Engine):
-    """Computes a layer with a frozen weight and bias, and one trained adapter. Its ``rng`` becomes the dropout mask.
-
-    If the layer has no weight, it has a base output, which is not overwritten.
-    """
+    """Computes a layer with a frozen weight and bias, and one trained adapter. Its ``rng`` becomes the dropout mask."""
 
     def forward(self, x: Tensor, layer: Layer, need: Need = NO_NEED) -> tuple[Tensor, Tensor, Layer]:
-        (a,), (b,), (scale,), dropout_p, _, _, weight, bias, *_ = layer
-        dtype = (weight and weight.widened_to) or x.dtype
+        weight = layer.weight
+        assert weight is not None
 
         with torch._C._DisableAutocast(), torch._C._AutoDispatchBelowADInplaceOrView():
-            wide = x if x.dtype is dtype else x.to(dtype)
-            a, b = a.to(dtype), b.to(dtype)
-            y = weight.forward(wide, bias) if weight else cast(Tensor, layer.base).contiguous()
-            _, h, mask = _add_adapter(y.view(-1, y.shape[-1]), wide.flatten(0, -2), a, b, scale, dropout_p, True)
+            wide = x if weight.widened_to is None else x.to(weight.widened_to)
+            y = weight.forward(wide, layer.bias)
+            h, multiplied = self.shrink(wide, layer)
+            _expand(y.view(-1, y.shape[-1]), h, multiplied.B[0], layer.scaling[0], True)
             y = y if wide is x else y.to(x.dtype)
-        return y, h, Layer([a], [b], layer.scaling, dropout_p, mask, None, weight)
+        return y, h, multiplied
+
+    def shrink(self, x: Tensor, layer: Layer) -> tuple[Tensor, Layer]:
+        (a,), (b,), scaling, dropout_p, _, _, weight, *_ = layer
+        with torch._C._DisableAutocast():
+            a, b = a.to(x.dtype), b.to(x.dtype)
+            h, mask = _shrink(x.flatten(0, -2), a, dropout_p)
+        return h, Layer([a], [b], scaling, dropout_p, mask, None, weight)
 
     def backward(self, grad: Tensor, x: Tensor, h: Tensor, layer: Layer, need: Need, dx: Tensor | None) -> Gradients:
         """The results are matrices in the dtype of h. Autograd rounds them."""

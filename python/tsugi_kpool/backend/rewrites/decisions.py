@@ -1,9 +1,12 @@
 """The one place that decides which rewrites a model gets, and that decides again when the model changes."""
 
+import contextlib
 import functools
 import inspect
+import threading
 import weakref
-from typing import TypeVar, cast
+from collections.abc import Iterator
+from typing import NamedTuple, TypeVar, cast
 
 import torch
 from torch import nn
@@ -168,16 +171,39 @@ D = TypeVar("D", bound=Decisions)
 _remembered: weakref.WeakKeyDictionary[nn.Module, list[Decisions]] = weakref.WeakKeyDictionary()
 
 
-def decide_backbone(
-    backbone: nn.Module, device: torch.device, modules: list[nn.Module] | None = None
-) -> BackboneDecisions:
-    """Return the decisions for the backbone as it is now, and let its layers know them.
+class Decided(NamedTuple):
+    #: The result of ``modules_of``, which begins with the backbone.
+    modules: list[nn.Module]
+    decisions: BackboneDecisions
 
-    A caller that has the result of ``modules_of`` passes it, which saves a walk over the model.
-    """
-    decisions = _decide(BackboneDecisions, modules or modules_of(backbone), attention.has_kernel(device))
+
+class _Held(threading.local):
+    decided: Decided | None = None
+
+
+_held = _Held()
+
+
+def decide_backbone(backbone: nn.Module, device: torch.device) -> Decided:
+    """Return the decisions for the backbone as it is now, and let its layers know them."""
+    on_cpu, held = attention.has_kernel(device), _held.decided
+    if held is not None and held.modules[0] is backbone and held.decisions.on_cpu == on_cpu:
+        return held
+
+    modules = modules_of(backbone)
+    decisions = _decide(BackboneDecisions, modules, on_cpu)
     vars(backbone)[CALLS].refusals = decisions.refusals
-    return decisions
+    return Decided(modules, decisions)
+
+
+@contextlib.contextmanager
+def holding(decided: Decided | None) -> Iterator[None]:
+    """Save the next walk over this backbone. Only the libraries' code may run in this context."""
+    before, _held.decided = _held.decided, decided
+    try:
+        yield
+    finally:
+        _held.decided = before
 
 
 def latest_decisions(backbone: nn.Module) -> BackboneDecisions | None:

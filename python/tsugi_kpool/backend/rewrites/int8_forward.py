@@ -1,13 +1,12 @@
 """Runs the decoder of a causal LM in int8, if only a cross entropy leaves its pass and the probe finds it accurate."""
 
+import contextlib
 import functools
 import math
 import weakref
-from collections.abc import Hashable
-from contextlib import AbstractContextManager
+from collections.abc import Hashable, Iterator
 
 import torch
-from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
@@ -21,12 +20,13 @@ from ..frozen.quantized import BUILD_INFO, HALF, INT8_KERNELS, int8_setting, is_
 from .base.arguments import Inputs
 from .base.grants import verdict_of
 from .base.outer_call import note_forward
-from .decisions import decide_backbone
+from .decisions import Decided, decide_backbone, holding
 from .layers import experts
 from .packing.batch import NOT_PADDING, OUTPUTS, marks_padding, option, other_inputs
 from .probing.calibration import Calibration, calibrate
 from .probing.probe import run_probe
-from .probing.survey import SHARED_CODE, modules_of
+from .probing.provenance import hooks_of
+from .probing.survey import SHARED_CODE
 from .table import EXPERTS
 
 #: The most millinats by which int8 may move the probe's predictions.
@@ -41,18 +41,54 @@ _calibrations: weakref.WeakKeyDictionary[nn.Module, tuple[Hashable, Calibration 
 _calibrations = weakref.WeakKeyDictionary()
 
 
-def if_accurate(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> AbstractContextManager[None]:
-    """Return the context for a pass that returns only its cross entropy."""
-    setting, on_gpu = int8_setting(calls), model.device.type == "cuda"
+@contextlib.contextmanager
+def if_accurate(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> Iterator[None]:
+    """The context for a pass that returns only its cross entropy."""
+    setting, device, tokens = int8_setting(calls), model.device, inputs.get("input_ids")
     # A GPU has no bound on the error of each call, so its backward pass needs the probe too.
-    is_wanted = precision.may_begin_in_int8(model, setting) or (on_gpu and setting == "backward")
-    if not (is_wanted and (layers := (_layers_on_gpu if on_gpu else _layers_that_gain)(model, inputs))):
-        return balancing.inside(None)
+    is_wanted = precision.may_begin_in_int8(model, setting) or (device.type == "cuda" and setting == "backward")
+    if not (is_wanted and tokens is not None and _may_gain(model, device, tokens.numel())):
+        with balancing.inside(None):
+            yield
+        return
 
-    found = _decline(model, inputs) or _calibration_of(model, layers, math.inf if setting == "all" else BOUND)
+    decided = decide_backbone(model.base_model, device)
+    is_unchanged = not (decided.decisions.foreign or hooks_of(model))  # until the backbone is called
+    balanced = _plan_pass(model, decided, inputs, setting)
+    with holding(decided if is_unchanged else None), balancing.inside(balanced):
+        yield
+
+
+def _may_gain(model: PreTrainedModel, device: torch.device, tokens: int) -> bool:
+    """Return whether this pass is large enough for int8, without a look at the model's layers."""
+    if not (model.training and torch.is_grad_enabled()):
+        return False
+
+    width = getattr(model.config.get_text_config(), "hidden_size", 0)
+    if device.type == "cuda":  # most MLPs are as large as a square layer of twice the width
+        return any(
+            gpu_int8.method_for(device, tokens, 2 * width, 2 * width, each) is not None for each in (False, True)
+        )
+    if not (INT8_KERNELS and device.type == "cpu"):
+        return False
+    return tokens >= BUILD_INFO["int8_min_rows"] and width >= BUILD_INFO["int8_min_width"]
+
+
+def _plan_pass(model: PreTrainedModel, decided: Decided, inputs: Inputs, setting: str) -> balancing.BalancedPass | None:
+    device, modules = model.device, decided.modules
+    on_gpu = device.type == "cuda"
+    if on_gpu:
+        layers = gpu_int8.layers_that_gain(modules, device, inputs["input_ids"].numel())
+    else:
+        layers = [*filter(functools.partial(_gains_on_cpu, model.dtype), modules)]
+    if not layers:
+        return None
+
+    refusal = _decline(model.base_model, inputs) or decided.decisions.first_foreign(*SHARED_CODE)
+    found = refusal or _calibration_of(model, modules, layers, math.inf if setting == "all" else BOUND)
     if isinstance(found, Refusal):
         note_forward(precision.Forward(False, str(found), is_probed=False))
-        return balancing.inside(None)
+        return None
 
     is_accurate = found.divergence <= BOUND
     share = f"{sum(layer in found.column_scales for layer in layers)} of {len(layers)} layers"
@@ -63,63 +99,36 @@ def if_accurate(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> 
 
     scales = found.column_scales if setting == "all" or (is_accurate and setting == "auto") else {}
     if not on_gpu:
-        return balancing.inside(balancing.BalancedPass(scales, found.sensitive_in_backward))
+        return balancing.BalancedPass(scales, found.sensitive_in_backward)
     sensitive = found.sensitive_in_backward if setting == "auto" else ()
-    return balancing.inside(balancing.BalancedPass(scales, sensitive, frozenset(layers), key=(found, setting)))
+    return balancing.BalancedPass(scales, sensitive, frozenset(layers), key=(found, setting))
 
 
-def _layers_on_gpu(model: PreTrainedModel, inputs: Inputs) -> list[nn.Module]:
-    """Return the frozen layers under the decoder's adapters, or none if int8 pays for none of them in this pass."""
-    tokens, width = inputs.get("input_ids"), getattr(model.config.get_text_config(), "hidden_size", 0)
-    if tokens is None or not (model.training and torch.is_grad_enabled()):
-        return []
-    pays = functools.partial(gpu_int8.method_for, model.device, tokens.numel())
-    if all(pays(2 * width, 2 * width, in_4_bits) is None for in_4_bits in (False, True)):  # as wide as most MLPs
-        return []
-
-    adapted = (each.get_base_layer() for each in modules_of(model.base_model) if isinstance(each, BaseTunerLayer))
-    layers = [*filter(gpu_int8.is_eligible, adapted)]
-    kinds = {(*gpu_int8.sizes_of(layer), is_quantized(layer)) for layer in layers}
-    return layers if any(pays(*kind) is not None for kind in kinds) else []
+def _gains_on_cpu(dtype: torch.dtype, layer: nn.Module) -> bool:
+    """Return whether this is a frozen layer with 16-bit or quantized weights, in a model of this dtype."""
+    if is_experts(type(layer)):
+        return dtype in INT8_KERNELS and (dtype in HALF or quantized_experts(layer) is not None)
+    weight = layer._parameters.get("weight")
+    if weight is None or weight.requires_grad:
+        return False
+    if is_quantized(layer):
+        return matmul_dtype(layer, dtype) in INT8_KERNELS
+    return is_linear(layer) and weight.dtype in HALF and weight.dtype in INT8_KERNELS
 
 
-def _layers_that_gain(model: PreTrainedModel, inputs: Inputs) -> list[nn.Module]:
-    """Return the decoder's layers with 16-bit or quantized weights, or none if this pass is too small for int8."""
-    if not (INT8_KERNELS and model.training and torch.is_grad_enabled() and model.device.type == "cpu"):
-        return []
-    tokens, width = inputs.get("input_ids"), getattr(model.config.get_text_config(), "hidden_size", 0)
-    if tokens is None or tokens.numel() < BUILD_INFO["int8_min_rows"] or width < BUILD_INFO["int8_min_width"]:
-        return []
-
-    dtype = model.dtype
-
-    def gains(layer: nn.Module) -> bool:
-        if is_experts(type(layer)):
-            return dtype in INT8_KERNELS and (dtype in HALF or quantized_experts(layer) is not None)
-        weight = layer._parameters.get("weight")
-        if weight is None or weight.requires_grad:
-            return False
-        if is_quantized(layer):
-            return matmul_dtype(layer, dtype) in INT8_KERNELS
-        return is_linear(layer) and weight.dtype in HALF and weight.dtype in INT8_KERNELS
-
-    return [*filter(gains, modules_of(model.base_model))]
-
-
-def _decline(model: PreTrainedModel, inputs: Inputs) -> Refusal | None:
-    """The probe has only text, and runs only the libraries' code."""
-    backbone = model.base_model
+def _decline(backbone: PreTrainedModel, inputs: Inputs) -> Refusal | None:
+    """The probe has only text."""
     outputs = (name for name in OUTPUTS if name != "output_router_logits")  # TRL adds their auxiliary loss
     others = other_inputs(inputs) + [name for name in outputs if option(backbone, inputs, name)]
     if others:
         return Refusal(f"the pass has {others[0]}")
-    if not marks_padding(inputs):
-        return NOT_PADDING
-    return decide_backbone(backbone, backbone.device).first_foreign(*SHARED_CODE)
+    return None if marks_padding(inputs) else NOT_PADDING
 
 
-def _calibration_of(model: PreTrainedModel, layers: list[nn.Module], bound: float) -> Calibration | Refusal:
-    mixtures = _mixtures_of(model)
+def _calibration_of(
+    model: PreTrainedModel, modules: list[nn.Module], layers: list[nn.Module], bound: float
+) -> Calibration | Refusal:
+    mixtures = _mixtures_of(modules)
     if isinstance(mixtures, Refusal):
         return mixtures
     linear = [layer for layer in layers if layer not in mixtures]
@@ -132,17 +141,18 @@ def _calibration_of(model: PreTrainedModel, layers: list[nn.Module], bound: floa
         return Refusal("the weights are sharded or offloaded")
 
     weights += (matrix for each in mixtures.values() for matrix in each.matrices if is_plain(matrix))
-    identity = bound, device, *((each.data_ptr(), each.is_inference() or each._version) for each in weights)
+    with torch._C.DisableTorchFunctionSubclass():  # bitsandbytes' own is slow
+        identity = bound, device, *((each.data_ptr(), each.is_inference() or each._version) for each in weights)
     if model not in _calibrations or _calibrations[model][0] != identity:
         refusal, probe = _refuse_model(model), functools.partial(calibrate, model, mixtures, bound)
         _calibrations[model] = identity, refusal if refusal else run_probe(probe)
     return _calibrations[model][1]
 
 
-def _mixtures_of(model: PreTrainedModel) -> dict[nn.Module, Experts] | Refusal:
+def _mixtures_of(modules: list[nn.Module]) -> dict[nn.Module, Experts] | Refusal:
     """Return the operands of each layer's experts, without their adapters."""
     mixtures = {}
-    for module in filter(EXPERTS.matches, modules_of(model.base_model)):
+    for module in filter(EXPERTS.matches, modules):
         form = verdict_of(EXPERTS, original_class(module), module)
         found = form if isinstance(form, Refusal) else experts.read(form, module)
         if isinstance(found, Refusal):

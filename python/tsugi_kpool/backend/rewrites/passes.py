@@ -30,7 +30,6 @@ from .other_models import suggest_other_models
 from .packing import skipped
 from .packing.batch import GENERATES, INPUTS, for_packing, on_device, option, tokens_of
 from .planning import NO_PADDING, TOO_LITTLE, Planner
-from .probing.survey import modules_of
 from .reading import caller_without_head
 from .table import GENERATION, GRAPHS, LAYER_NAMES, PACKING
 
@@ -67,8 +66,7 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
 
     # With packing=True, the batch may stay on the host, where it is packed without waiting for a GPU.
     device = backbone.device if calls.options.packing and backbone.device.type != "meta" else tokens.device
-    modules = modules_of(backbone)
-    decisions = decide_backbone(backbone, device, modules)
+    modules, decisions = decide_backbone(backbone, device)
     if decisions.is_recurrent and torch.is_grad_enabled():
         _warn_of_leaking_state(calls, inputs)
     suggest_other_models(backbone, calls)
@@ -128,7 +126,7 @@ def _fused_step(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | Refus
 
     reason, decisions = GENERATION.decline(decoder, inputs), latest_decisions(decoder)
     if reason == NOT_NEEDED or not (decisions and decisions.on_cpu):  # such as for a prompt of one token
-        decisions = decide_backbone(decoder, decoder.device)
+        decisions = decide_backbone(decoder, decoder.device).decisions
     if reason:
         _warn_of_new_arguments(GENERATION, decoder, inputs)
     return reason or decisions.refuse_generation(decoder) or step.run(LAYER_NAMES, decoder, inputs)

@@ -51,7 +51,7 @@ def can_pack(backbone: PreTrainedModel) -> bool:
     """Return whether this backbone is accelerated, and packs token ids with a mask into one row."""
     if CALLS not in vars(backbone):
         return False
-    decisions = decide_backbone(backbone, backbone.device)
+    decisions = decide_backbone(backbone, backbone.device).decisions
     ids = torch.ones(1, 1, device="cpu")
     inputs = {"input_ids": ids, "attention_mask": ids, "use_cache": False}
     return not isinstance(decisions.packed_row(backbone, _form_of(backbone, decisions, inputs)), Refusal)

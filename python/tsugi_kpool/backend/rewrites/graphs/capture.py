@@ -25,6 +25,7 @@ Forward = Callable[[Row, Layout], Tensor]
 #: The relative error of any one tensor. Attention sums its gradient in no fixed order, so two eager passes differ too.
 _TOLERANCE = 0.05
 #: In int8, the least difference changes some codes, and a few layers later the two passes round independently.
+#: That turns a gradient, and hardly changes its norm.
 _TOLERANCE_IN_INT8 = 0.25
 
 
@@ -178,9 +179,12 @@ def _backward(hidden: Tensor, grad: Tensor) -> None:
 
 
 def agree(found: Sequence[Tensor], wanted: Sequence[Tensor], tolerance: float = _TOLERANCE) -> bool:
-    errors = torch._foreach_norm(torch._foreach_sub([*found], [*wanted]), 2, torch.float32)
-    norms = torch._foreach_norm([*wanted], 2, torch.float32)
-    return bool((torch.stack(errors) <= tolerance * torch.stack(norms)).all())
+    """Whatever the tolerance of the error, the norms must agree within the usual one."""
+    differences = torch._foreach_sub([*found], [*wanted])
+    errors, own, norms = (
+        torch.stack(torch._foreach_norm([*each], 2, torch.float32)) for each in (differences, found, wanted)
+    )
+    return bool(((errors <= tolerance * norms) & ((own - norms).abs() <= _TOLERANCE * norms)).all())
 
 
 @contextlib.contextmanager

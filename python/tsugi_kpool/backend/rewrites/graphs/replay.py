@@ -6,6 +6,7 @@ Until then, the graph of a larger size serves it, or else it runs eagerly.
 
 import contextlib
 import functools
+import os
 import sys
 import threading
 import time
@@ -36,6 +37,7 @@ from .capture import Graph, Pool, capture, drawing_from
 from .sizes import Row, Size
 from .state import State, addresses_of, read_state, refuse_model
 
+_VARIABLE = "TSUGI_KPOOL_GRAPHS"
 MOST_GRAPHS = 24
 #: A graph that has not been replayed for this many passes makes room for a new one.
 _STALE_AFTER = 1000
@@ -58,8 +60,8 @@ def decline(backbone: nn.Module, inputs: Inputs, layout: Layout) -> Refusal | No
     """Return why this pass of a causal decoder must be eager, whatever the model's state."""
     if layout.device.type != "cuda" or not torch.is_grad_enabled():
         return NOT_NEEDED
-    if vars(backbone)[CALLS].options.graphs is False:
-        return Refusal("graphs is False")
+    if reason := _refuse_option(vars(backbone)[CALLS].options.graphs):
+        return reason
     if (graphs := _graphs.get(backbone)) is not None and (reason := graphs.refuse_size(len(layout.kept))):
         return reason
 
@@ -69,6 +71,16 @@ def decline(backbone: nn.Module, inputs: Inputs, layout: Layout) -> Refusal | No
     if layout.attended < len(layout.kept):
         return Refusal("a label reads left padding", "pad on the right")
     return _refuse_context(layout.device)
+
+
+def _refuse_option(graphs: bool | None) -> Refusal | None:
+    if graphs is not None:
+        return None if graphs else Refusal("graphs is False")
+
+    value = os.environ.get(_VARIABLE) or "1"
+    if value not in ("0", "1"):
+        raise ValueError(f"{_VARIABLE} is {value!r}, expected 0 or 1")
+    return None if value == "1" else Refusal(f"{_VARIABLE} is 0")
 
 
 def _refuse_context(device: torch.device) -> Refusal | None:

@@ -7,18 +7,20 @@ import contextlib
 import functools
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import NamedTuple, cast
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from ....ops import int8_matmul
 from ....ops.autograd import below_autograd, overload
 from ...core.calls import CALLS
 from ...core.plan import has_hooks, has_kernels, is_hooked
-from ...core.recompute import Kernels, dropping_results, is_checkpointing, pays_off, recomputed
+from ...core.recompute import dropping_results, is_checkpointing, pays_off, recomputed
 from ...core.refusal import Refusal
-from ...frozen import balancing
+from ...frozen import balancing, gpu_int8
 from ...lora.linear import SharedInput
 from ..base.grants import refuse_size
 from ..base.rewrite import no_kernel
@@ -150,21 +152,43 @@ def _gated(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:
     def product(gate: Tensor, up: Tensor) -> Tensor:
         return activation(gate) * up
 
-    kernels = _kernels(gated.kind) if gated.kind is not None and has_kernels("gated", gate, up) else None
+    kernels = _Kernels(gated.kind) if gated.kind is not None and has_kernels("gated", gate, up) else None
     if kernels is None and not pays_off(gate):
         return down(product(gate, up))
+    if kernels is not None and gate.is_cuda:
+        kernels.expect_int8(gate, down, (to_gate, to_up) if x.requires_grad and to_gate is not to_up else ())
 
-    result = recomputed(product, (gate, up), kernels)
+    result = recomputed(product, (gate, up), None if kernels is None else (kernels.forward, kernels.backward))
     drops = gated.drops and result.requires_grad and pays_off(result) and not is_checkpointing()
     with dropping_results() if drops else contextlib.nullcontext():
-        return down(result)
+        output = down(result)
+    if result.is_cuda:
+        int8_matmul.drop_operand(result)
+    return output
 
 
-def _kernels(kind: int) -> Kernels:
-    def forward(gate: Tensor, up: Tensor) -> Tensor:
-        return below_autograd(overload("_gated"), gate, up, kind)
+@dataclass(slots=True)
+class _Kernels:
+    """Computes one product and its gradients. On a GPU, the same kernels write the operands of matmuls in int8."""
 
-    def backward(grad: Tensor, gate: Tensor, up: Tensor) -> tuple[Tensor, Tensor]:
-        return below_autograd(overload("_gated_backward"), grad, gate, up, kind)
+    kind: int
+    #: Those of the layer that reads the product, until it is computed. A recomputation serves only an adapter.
+    column_scales: Tensor | None = None
+    rounds_gradients: bool = False
 
-    return forward, backward
+    def expect_int8(self, gate: Tensor, down: nn.Module, readers_of_gradients: tuple[nn.Module, ...]) -> None:
+        layers = map(gpu_int8.frozen_part, (down, *readers_of_gradients))
+        of_down, *others = [gpu_int8.matmuls_of(layer, gate, gate.dtype) for layer in layers]
+        self.column_scales = of_down.column_scales if of_down else None
+        self.rounds_gradients = bool(others) and all(how and how.in_backward for how in others)
+
+    def forward(self, gate: Tensor, up: Tensor) -> Tensor:
+        scales, self.column_scales = self.column_scales, None
+        if scales is not None:
+            return int8_matmul.gated(gate, up, self.kind, scales)
+        return below_autograd(overload("_gated"), gate, up, self.kind)
+
+    def backward(self, grad: Tensor, gate: Tensor, up: Tensor) -> tuple[Tensor, Tensor]:
+        if self.rounds_gradients:
+            return int8_matmul.gated_backward(grad, gate, up, self.kind)
+        return below_autograd(overload("_gated_backward"), grad, gate, up, self.kind)

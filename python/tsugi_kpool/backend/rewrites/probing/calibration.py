@@ -226,10 +226,8 @@ class _Linear(_Layer):
         if isinstance(int8, str) or dtype not in HALF or not int8_matmul.fits(_ROWS * _LENGTH, outputs, inputs):
             return weight.backward(x) if is_backward else weight.forward(x)
 
-        y = x.new_zeros(*x.shape[:-1], outputs)
         how = OnGpu(methods_on(x.device)[0], False, int8.column_scales, int8.exact_rows.to(x.device))
-        int8_matmul.add_matmul(y, x, weight, how, is_backward=False)
-        return y
+        return int8_matmul.project(x, [int8_matmul.Projection(weight, outputs)], how)[0]
 
     def _balance(self, x: Tensor, y: Tensor) -> Tensor | None:
         """Return the scales for which the error is least, or None if even that is too large."""
