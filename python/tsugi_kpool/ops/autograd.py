@@ -3,7 +3,7 @@
 import functools
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import torch
@@ -124,6 +124,19 @@ def unshared_refcounts(per_call: int) -> tuple[int, int]:
     with torch.enable_grad():
         Probe.apply(Probe.apply(torch.zeros((), device="cpu", requires_grad=True))).backward()
     return found[-1]
+
+
+def in_order(parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Return inputs for a node, through which these parameters get their gradients one by one, the last one first.
+
+    That is the order under PEFT. ZeRO and transformers' FSDP reduce gradients in hooks as they arrive, so the order must
+    not depend on how each rank has computed its batch.
+    """
+    return [each.view_as(each) for each in parameters]
+
+
+def has_gradient_hook(parameter: object) -> bool:
+    return bool(getattr(parameter, "_post_accumulate_grad_hooks", None))
 
 
 def eager_apply(function: type[torch.autograd.Function]) -> Callable[..., Any]:

@@ -22,6 +22,8 @@ from .autograd import (
     are_lists,
     below_autograd,
     eager_apply,
+    has_gradient_hook,
+    in_order,
     is_unshared,
     must_be_composed,
     native,
@@ -222,7 +224,10 @@ def compute(x: Tensor, group: Group) -> tuple[Tensor, ...]:
     """Return the output of each layer. Neither a ``torch.func`` transform nor forward-mode AD may be active."""
     inputs: list[Tensor | None] = []
     for layer in group.layers:
-        inputs += layer.base, layer.bias, layer.row_weights, *layer.A, *layer.B
+        A, B = layer.A, layer.B
+        if has_gradient_hook(B[0]):
+            A, B = zip(*map(in_order, zip(A, B, strict=True)))
+        inputs += layer.base, layer.bias, layer.row_weights, *A, *B
     return _apply(x, group, *inputs)[::2]
 
 

@@ -138,8 +138,14 @@ def capture(forward: Forward, state: State, row: Row, layout: Layout, size: Size
 
 
 def _eager_pass(forward: Forward, state: State, row: Row, layout: Layout) -> tuple[Tensor, Tensor, dict[int, Tensor]]:
-    """Return the hidden states, a gradient for them, and the resulting gradients by their parameters' indexes."""
+    """Return the hidden states, a gradient for them, and the resulting gradients by their parameters' indexes.
+
+    The gradient that has arrived last comes first.
+    """
+    arrivals: list[int] = []
     with _on_aliases(state) as aliases, _counting_apart(state):
+        for index, alias in aliases.items():
+            alias.register_post_accumulate_grad_hook(lambda _, index=index: arrivals.append(index))
         hidden = forward(row, layout)
         if not hidden.requires_grad:
             raise Mismatch("the decoder has no trained parameter")
@@ -148,7 +154,8 @@ def _eager_pass(forward: Forward, state: State, row: Row, layout: Layout) -> tup
         grad = hidden.detach().flip(-1).sign() / 256
         _backward(hidden, grad)
 
-    return hidden.detach(), grad, {index: each.grad for index, each in aliases.items() if each.grad is not None}
+    gradients = {index: aliases[index].grad for index in reversed(arrivals)}
+    return hidden.detach(), grad, {index: each for index, each in gradients.items() if each is not None}
 
 
 def _record(graph: Graph, forward: Forward, state: State) -> None:

@@ -148,7 +148,8 @@ class Graphs:
             calls.add(added)
 
         call = _Call(graph, Row.of(inputs, layout, graph.size), len(layout.kept), state, self.lock)
-        hidden = _replay(call, *[state.tensors[index] for index in graph.trained])
+        trained = [state.tensors[index] for index in graph.trained]
+        hidden = _replay(call, *autograd.in_order(trained) if autograd.has_gradient_hook(trained[0]) else trained)
         return self._output_class(last_hidden_state=layout.unpack(hidden))
 
     def _find(self, state: State, inputs: Inputs, layout: Layout) -> Graph | Refusal:
