@@ -21,7 +21,7 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-benches test-python test-peft test-kernels verify-ptx test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu gpu-pack gpu-rehearsal stamp wheel wheel-windows wheel-python test-windows release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-benches test-python test-peft test-deepspeed test-kernels verify-ptx test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu gpu-pack gpu-rehearsal stamp wheel wheel-windows wheel-python test-windows release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed, memory and loss"
@@ -47,6 +47,7 @@ help:
 	@echo "make verify-ptx    prove small launches of the CUDA kernels with SentryWard, an independent verifier"
 	@echo "make test-stand-in compare whole CUDA steps with PEFT's on a stand-in GPU, as sm_75, sm_80 and sm_90"
 	@echo "make gpu-coverage  list the lines for GPUs that those comparisons do not reach"
+	@echo "make test-deepspeed compare steps under ZeRO with PEFT's, in 2 and 4 processes"
 	@echo "make test-matrix   test one wheel on several versions of torch, Python and PEFT (downloads about 5 GB)"
 	@echo "make test-windows  build the Windows wheel, and test it under Wine"
 	@echo "make test-aarch64  cross-compile the Rust tests, including NEON, and run them under QEMU"
@@ -80,8 +81,8 @@ KERNEL_TESTS := tools/kernel-tests $(CARGO_TEST) $(FEATURES) --workspace --lib
 EXHAUSTIVE := $(filter 1,$(TSUGI_TEST_ALL))
 PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 15
 # The layers of the tests are too small for threads to help, and idle OpenMP threads must not spin.
-test test-long test-latest test-python test-peft test-stand-in gpu-coverage test-windows: export OMP_NUM_THREADS ?= 1
-test test-long test-latest test-python test-peft test-stand-in gpu-coverage test-windows: export OMP_WAIT_POLICY ?= passive
+test test-long test-latest test-python test-peft test-deepspeed test-stand-in gpu-coverage test-windows: export OMP_NUM_THREADS ?= 1
+test test-long test-latest test-python test-peft test-deepspeed test-stand-in gpu-coverage test-windows: export OMP_WAIT_POLICY ?= passive
 test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
 # $(call on-stand-ins,GPUS,OPTIONS) runs tests/gpu as each GPU, with these options of Python.
 # The time limit of a test allows for the low priority that it has in test-long.
@@ -106,7 +107,7 @@ test-long: lint-all $(SERVERS)
 
 # The stages run in turn. At low priority beside all Python tests, the others would exceed their time limits.
 test-all: build/tokenizers
-	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory --keep-going lint-all docs test-python test-rust test-benches test-peft test-stand-in fuzz
+	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory --keep-going lint-all docs test-python test-rust test-benches test-peft test-deepspeed test-stand-in fuzz
 
 # The checkout's native library works with every torch, so only the other packages need an environment of their own.
 LATEST := torch transformers peft trl accelerate datasets sentence-transformers cryptography gguf pytest pytest-timeout
@@ -153,14 +154,17 @@ build/seaweedfs build/llama.cpp build/ollama build/actionlint build/clang-format
 	rm -rf $@ && mkdir -p build
 	micromamba create --yes --quiet --prefix "$(CURDIR)/$@" --override-channels --channel conda-forge "$$(grep '^$(@F)=' $<)" || { rm -rf $@; exit 1; }
 
-# These stay out of the environment: only Ray's isolated test may start it, transformers would use the tokenizers' packages,
-# and Unsloth needs older libraries.
-build/coverage build/ray build/tokenizers build/unsloth build/verifier: build/%: tools/requirements-%.txt | packages
+# These stay out of the environment: only Ray's isolated test may start it, transformers would use DeepSpeed and the
+# tokenizers' packages, and Unsloth needs older libraries.
+build/coverage build/deepspeed build/ray build/tokenizers build/unsloth build/verifier: build/%: tools/requirements-%.txt | packages
 	rm -rf $@ && mkdir -p $@
 	$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --no-compile --target $@ -r $< || { rm -rf $@; exit 1; }
 
 test-peft: setup
 	$(PY) tests/peft_suite/run.py
+
+test-deepspeed: setup build/deepspeed
+	TSUGI_TEST_ALL=1 PYTHONPATH="$$PYTHONPATH:build/deepspeed" $(PY) -m pytest -q tests/backend/test_setups.py -k zero
 
 bench: setup
 	$(PY) -m tsugi_kpool bench

@@ -9,6 +9,7 @@ from statistics import mean
 
 from benches.distributed import pool_stalls
 from benches.steps import gradients
+from support import setup_gains
 from tools import gpu_tables, markdown
 from tools.chart import Families, chart, without_size
 from tsugi_kpool.cli.bench.measure import Row
@@ -358,9 +359,17 @@ def gguf_families_table() -> str:
     return markdown.table(["Family", "`model_type`", "RoPE scaling"], rows)
 
 
+def setups_table() -> str:
+    columns = [*setup_gains.COLUMNS]
+    gains = setup_gains.GAINS.values()
+    rows = [[title, *("no" if column in lacks else "yes" for column in columns)] for title, lacks in gains]
+    return markdown.table(["Setup", *columns], rows)
+
+
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "docs" / "engines.md", gguf_families_table()
+    yield ROOT / "docs" / "frameworks.md", setups_table()
     yield ROOT / "docs" / "kernels.md", step_cost_table()
     yield ROOT / "docs" / "kernels.md", graphs_table()
     yield ROOT / "docs" / "kernels.md", int8_cost_table()

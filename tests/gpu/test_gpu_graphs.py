@@ -25,6 +25,7 @@ from graph_steps import (
     replays,
 )
 from observed import IS_STAND_IN, calls
+from support import flash_attention
 from support.causal_models import tiny_model
 from support.chat_models import byte_tokenizer
 from support.thread_ranks import run_ranks
@@ -219,6 +220,32 @@ def test_ddp_sees_each_gradient_once(tmp_path):
     assert_equal_within_rounding(found, [loss, *(2 * each for each in gradients)])
     assert replays(pair.report) == 2
     assert sum(reduced) == (EAGER_PASSES + 2) * sum(p.numel() for p in trained(pair.model))
+
+
+@once_as(80)
+@pytest.mark.sample(1, of="graphs in other setups")
+def test_a_replay_delivers_its_gradients_in_the_order_of_an_eager_pass():
+    """Hooks of ZeRO reduce them as they arrive, and another rank may be eager."""
+
+    def arrivals(model):
+        found = []
+        for index, each in enumerate(trained(model)):
+            each.register_post_accumulate_grad_hook(lambda _, index=index: found.append(index))
+        one_step(model, chat_batch(7))
+        return found
+
+    pair = Pair(Step(fields=dict(num_hidden_layers=1))).captured()
+    replayed, eager = pair.both(arrivals)
+    assert replayed == eager and len(eager) == 14 and replays(pair.report) == 2
+
+
+@once_as(80)
+@pytest.mark.sample(1, of="graphs in other setups")
+def test_the_kernels_of_flash_attention_are_replayed():
+    with flash_attention.installed():
+        pair = Pair(Step(fields=dict(num_hidden_layers=1)))
+        pair.both(flash_attention.use)
+        assert_replays_equal(pair, lengths=(30, 26, 22), prefix=14)
 
 
 def trained_updates(model, handle, optimizer, steps, first_seed=0):

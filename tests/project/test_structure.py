@@ -57,7 +57,7 @@ PARTS = {
     "finetuning.gguf.": "errors families text read write",
     "backend.": "core frozen lora rewrites report subclasses merged injection swap check",
     "backend.rewrites.": "base probing layers packing graphs head generation table backbones decisions planning "
-    "reading other_models passes hint int8_forward model installation",
+    "reading other_models passes hint int8_forward compiled model installation",
     "data.": "rows files dialogue questions tokens examples",
     "ops::": "scratch arguments activations lora layers experts head decode sync",
 }

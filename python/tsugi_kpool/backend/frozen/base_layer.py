@@ -20,7 +20,7 @@ from ..core.calls import CALLS
 from ..core.plan import compute_dtype, device_type, is_hooked, weight_of
 from ..core.refusal import Refusal
 from .dense import is_widened
-from .quantized import computes_in_half, is_gguf, is_quantized, matmul_dtype, read_4bit, read_layout
+from .quantized import computes_in_half, is_gguf, is_quantized, matmul_dtype, quant_state_of, read_4bit, read_layout
 from .widened import Widened
 
 #: Device types that launch kernels. Small layers are bound by that, and large ones by their passes over memory.
@@ -101,7 +101,7 @@ def decoded(layer: nn.Module, dtype: torch.dtype) -> Decoded | None:
         is_known = weight.format in TORCH_FORMATS
         return Gguf(decode, weight.blocks, weight.format, weight.shape[1]) if is_known else Decoded(decode)
 
-    state = getattr(weight, "quant_state", None)
+    state = quant_state_of(layer)
     shape = layer.__dict__["out_features"], layer.__dict__["in_features"]
     if state is None or tuple(state.shape) != shape or getattr(state, "packing_format_for_cpu", False):
         return None

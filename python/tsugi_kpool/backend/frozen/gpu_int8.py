@@ -127,7 +127,7 @@ def is_eligible(layer: nn.Module) -> bool:
         return vars(layer).get("compute_dtype") in HALF or (is_gguf(layer) and layer.weight.dtype in HALF)
     if weight is None or weight.requires_grad or not is_linear(layer):
         return False
-    return weight.dtype in HALF and weight_of(layer).stride(1) == 1  # GPT-2's is transposed
+    return weight.dtype in HALF and isinstance(layer, nn.Linear) and weight.is_contiguous()  # GPT-2's is transposed
 
 
 def sizes_of(layer: nn.Module) -> tuple[int, int]:

@@ -27,6 +27,7 @@ from ..core.plan import (
     refuse_hooks,
 )
 from ..core.refusal import Refusal
+from ..core.sharding import is_under_fsdp
 from . import sparse_head
 from .balancing import passes_of
 from .gguf_weight import GgufWeight
@@ -147,7 +148,14 @@ def read_layout(layer: Any) -> Blocks | Refusal:
         return Refusal("the weight is not on the CPU")
     if "state" in layer.__dict__:
         return _read_int8(layer, weight)
-    return read_4bit(getattr(weight, "quant_state", None), data, layer.out_features, layer.in_features)
+    return read_4bit(quant_state_of(layer), data, layer.out_features, layer.in_features)
+
+
+def quant_state_of(layer: nn.Module) -> Any:
+    """Return how a layer of bitsandbytes stores its 4 bits. A weight that FSDP2 has gathered leaves that to the layer."""
+    weight = layer.__dict__["_parameters"]["weight"]
+    is_gathered = type(weight) is nn.Parameter and is_under_fsdp(layer)
+    return layer.__dict__.get("quant_state") if is_gathered else getattr(weight, "quant_state", None)
 
 
 def read_gguf(weight: Tensor | None) -> Blocks | Refusal | None:

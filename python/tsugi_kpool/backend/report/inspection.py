@@ -13,6 +13,7 @@ from ...ops import selftest
 from ..core.calls import CALLS, count_calls
 from ..core.plan import BY_TORCH, DEVICE_TYPES, Plan, class_name, is_idle, original_class, weight_of
 from ..core.refusal import Refusal
+from ..core.sharding import is_under_fsdp
 from ..frozen import base_layer
 from ..frozen.dense import frozen_layers, is_experts, is_widened, kernel_of
 from ..frozen.quantized import is_quantized
@@ -166,5 +167,5 @@ def _expected_op(layer: TunerLayer) -> tuple[str | None, str]:
 
 def _is_sharded_between_calls(layer: nn.Module) -> bool:
     """Return whether FSDP2 has replaced parameters of this layer by their shards."""
-    is_managed = any(vars(module).get("_is_fsdp_managed_module") for module in layer.modules())
+    is_managed = any(map(is_under_fsdp, layer.modules()))
     return is_managed and any(type(parameter).__name__ == "DTensor" for parameter in layer.parameters())

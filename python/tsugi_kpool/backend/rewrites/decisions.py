@@ -20,7 +20,8 @@ from .base.arguments import Inputs
 from .base.grants import Grant, granted
 from .base.rewrite import NOT_NEEDED
 from .head import chunked as head
-from .layers import attention
+from .head.snapshot import refuse_sharded
+from .layers import attention, flash
 from .packing.forms import CallForm
 from .packing.masks import checked_length, verify_masks
 from .packing.reach import Reach, find_reach
@@ -65,6 +66,7 @@ class BackboneDecisions(Decisions):
         no_packed_row: Why attention or a recurrence needs the padded rows of any call, or None.
         is_sparse: Whether attention may be sparse. That equals the usual kind on a short batch, so no probe could tell.
         may_look_ahead: Whether a text layer is not causal. A mask overrides that, so a probe with padding cannot tell.
+        has_flash: Whether the text layers attend with a FlashAttention.
         has_dropout: Whether a dropout layer or NEFTune is active. The probe finds the dropout that needs no layer.
     """
 
@@ -76,7 +78,7 @@ class BackboneDecisions(Decisions):
         self.is_bidirectional = {vars(layer).get("is_causal") for layer in layers} - {None} == {False}
 
         config = cast(PreTrainedModel, modules[0]).config.get_text_config()
-        of_text = (layer for layer in layers if type(vars(layer).get("config", config)) is type(config))
+        of_text = [layer for layer in layers if type(vars(layer).get("config", config)) is type(config)]
         self.may_look_ahead = any(vars(layer).get("is_causal") is False for layer in of_text)
 
         declared = set(getattr(config, "layer_types", None) or ()) - DENSE_LAYERS
@@ -84,13 +86,15 @@ class BackboneDecisions(Decisions):
         self.is_recurrent = bool(mixers or declared & RECURRENT_LAYERS)
         self.is_sparse = bool(declared - RECURRENT_LAYERS)
 
+        self.has_flash = attention.is_flash(config)
         self._other_attention = attention.refuse_implementation(config)
         if self._other_attention and not getattr(modules[0], "_supports_sdpa", True):
             self._other_attention = Refusal("the model has attention or a recurrence of its own")
         self.no_packing = self._refuse_packing(config, layers) or refuse_adapters(survey)
         has_only_sinks = on_cpu and any(map(SINKS.matches, layers)) and not any(map(ATTENTION.matches, layers))
         self._unknown_attention = None if has_only_sinks else self._other_attention
-        self.no_packed_row = self.no_packing or self._unknown_attention or self._refuse_layers(declared, mixers)
+        of_row = flash.refuse_code({*map(type, of_text)}) if self.has_flash else self._unknown_attention
+        self.no_packed_row = self.no_packing or of_row or self._refuse_layers(declared, mixers)
 
         self.refusals: dict[str, Refusal] = {}
         indexes = {module: index for index, module in enumerate(modules)}
@@ -123,9 +127,9 @@ class BackboneDecisions(Decisions):
     def _refuse_packing(self, config: object, layers: list[nn.Module]) -> Refusal | None:
         if any(map(has_capacity, layers)):
             return Refusal("the model's experts take a limited number of tokens")
-        is_eager = getattr(config, "_attn_implementation", None) == "eager"
+        takes_any_mask = self.has_flash or getattr(config, "_attn_implementation", None) == "eager"
         return (
-            (None if is_eager else self._other_attention)
+            (None if takes_any_mask else self._other_attention)
             or provenance.foreign_function(registered_functions())
             or self.first_foreign(*SHARED_CODE)
         )
@@ -220,9 +224,8 @@ def refuse_head(model: PreTrainedModel, inputs: Inputs) -> Refusal | None:
         return Refusal("Liger-Kernel computes the loss")
 
     modules = modules_of(model, leaf=model.base_model)
-    # Each chunk calls these modules again, and ranks differ in their number of chunks.
-    if any("FSDP" in type(module).__name__ for module in modules[1:]):
-        return Refusal("FSDP shards the decoder or the head by itself")
+    if reason := refuse_sharded(model, modules):
+        return reason
     decisions = _decide(HeadDecisions, modules, False)
     return decisions.refuse_chunks(model, head.LossForm.of(inputs))
 

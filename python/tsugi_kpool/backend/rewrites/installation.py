@@ -10,9 +10,10 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import nn
 from transformers import PreTrainedModel
 
+from ..core import sharding
 from ..core.calls import CALLS
 from ..core.plan import is_ordinary_call, original_class
-from . import table
+from . import compiled, table
 from .backbones import find_backbones
 from .base import small_passes
 from .base.arguments import by_name
@@ -21,7 +22,7 @@ from .base.rewrite import Forward
 from .base.shared_keys import avoid_reentrant_checkpointing
 from .graphs import replay
 from .head import loss
-from .layers import attention
+from .layers import attention, flash
 from .layers.layer_rewrite import LayerRewrite
 from .model import install_on_tuner, model_methods
 from .packing.batch import tokens_of
@@ -39,10 +40,14 @@ def prepare(model: nn.Module) -> tuple[list[nn.Module], list[nn.Module]]:
     """
     registered_functions()
     attention.install(table.ATTENTION)
+    flash.install(table.ATTENTION)
     loss.install(table.LOSS, PreTrainedModel, sys.modules["transformers.modeling_utils"].LOSS_MAPPING["ForCausalLM"])
     install_on_tuner()
 
     backbones = find_backbones(model)
+    for backbone in backbones:
+        sharding.gather_by_blocks(backbone)
+
     layers = [layer for backbone in backbones for layer in _candidates(backbone)]
     for layer in layers:
         for rewrite in _rewrites_of(layer):
@@ -79,6 +84,7 @@ def methods_for(module: nn.Module) -> dict[str, Callable[..., object]]:
         methods = {"forward": _backbone_forward(cls), "_apply": _releasing_apply(cls)}
     elif module.base_model in backbones:
         methods = model_methods(cls)
+        return methods | {"forward": compiled.leaving_for_trainers(_as_outer_call(methods["forward"]))}
     else:  # such as an encoder-decoder
         methods = {"forward": functools.wraps(cls.forward)(_own_code_of(cls))}
     return methods | {"forward": _as_outer_call(methods["forward"])}

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import math
+import sys
 import weakref
 from collections.abc import Hashable, Iterator
 
@@ -10,6 +11,8 @@ import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
+from ...ops import selftest_int8
+from ..core import sharding
 from ..core.calls import DecoderCalls
 from ..core.plan import is_linear, is_plain, original_class
 from ..core.refusal import Refusal
@@ -36,6 +39,10 @@ _SPLIT_WEIGHTS = ("pissa", "olora", "corda", "lora_ga")
 #: Parts of the names of the parameters that PEFT adds.
 _OF_ADAPTERS = ("lora_", "modules_to_save", "trainable_tokens")
 
+_SHARDED = Refusal("the weights are sharded or offloaded")
+#: Stands for the weights of a sharded model, which is not probed again if they change.
+_ONCE = "once"
+
 #: For each model, what identifies its weights, and the result of its probe. It outlives a switch to PEFT and back.
 _calibrations: weakref.WeakKeyDictionary[nn.Module, tuple[Hashable, Calibration | Refusal]]
 _calibrations = weakref.WeakKeyDictionary()
@@ -57,6 +64,35 @@ def if_accurate(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> 
     balanced = _plan_pass(model, decided, inputs, setting)
     with holding(decided if is_unchanged else None), balancing.inside(balanced):
         yield
+
+
+def probe_if_sharded(model: PreTrainedModel, calls: DecoderCalls) -> None:
+    """Under FSDP2, the probe gathers weights. So every rank runs it in its first pass, whatever its batch."""
+    backbone, setting = model.base_model, int8_setting(calls)
+    if (
+        not sharding.is_under_fsdp(backbone)
+        or model in _calibrations
+        or setting == "off"
+        or not torch.is_grad_enabled()
+    ):
+        return
+
+    device, width = model.device, getattr(model.config.get_text_config(), "hidden_size", 0)
+    modules, decisions = decide_backbone(backbone, device)
+    if device.type == "cuda":
+        gains = 2 * width >= selftest_int8.WIDTHS[0] and any(map(gpu_int8.is_eligible, modules))
+    else:
+        gains = _may_gain(model, device, sys.maxsize) and any(_gains_on_cpu(model.dtype, each) for each in modules)
+
+    refusal = decisions.first_foreign(*SHARED_CODE) or _refuse_model(model)
+    if not gains or any(map(EXPERTS.matches, modules)):
+        refusal = _SHARDED
+    probe = functools.partial(calibrate, model, {}, _bound_for(setting))
+    _calibrations[model] = _ONCE, refusal or run_probe(probe)
+
+
+def _bound_for(setting: str) -> float:
+    return math.inf if setting == "all" else BOUND
 
 
 def _may_gain(model: PreTrainedModel, device: torch.device, tokens: int) -> bool:
@@ -85,7 +121,7 @@ def _plan_pass(model: PreTrainedModel, decided: Decided, inputs: Inputs, setting
         return None
 
     refusal = _decline(model.base_model, inputs) or decided.decisions.first_foreign(*SHARED_CODE)
-    found = refusal or _calibration_of(model, modules, layers, math.inf if setting == "all" else BOUND)
+    found = refusal or _calibration_of(model, modules, layers, _bound_for(setting))
     if isinstance(found, Refusal):
         note_forward(precision.Forward(False, str(found), is_probed=False))
         return None
@@ -128,6 +164,11 @@ def _decline(backbone: PreTrainedModel, inputs: Inputs) -> Refusal | None:
 def _calibration_of(
     model: PreTrainedModel, modules: list[nn.Module], layers: list[nn.Module], bound: float
 ) -> Calibration | Refusal:
+    if model in _calibrations and _calibrations[model][0] == _ONCE:
+        return _calibrations[model][1]
+    if any(map(sharding.gathers, modules)):
+        return _SHARDED
+
     mixtures = _mixtures_of(modules)
     if isinstance(mixtures, Refusal):
         return mixtures
@@ -138,7 +179,7 @@ def _calibration_of(
         return Refusal("the probe runs no experts on a GPU")
     dense = (weight for layer, weight in zip(linear, weights) if not is_quantized(layer))
     if not all(is_plain(weight) and weight.device == device for weight in dense):
-        return Refusal("the weights are sharded or offloaded")
+        return _SHARDED
 
     weights += (matrix for each in mixtures.values() for matrix in each.matrices if is_plain(matrix))
     with torch._C.DisableTorchFunctionSubclass():  # bitsandbytes' own is slow

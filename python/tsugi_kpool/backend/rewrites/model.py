@@ -15,11 +15,10 @@ from torch.utils._pytree import tree_leaves
 from transformers import GenerationConfig, GenerationMixin, PreTrainedModel
 from transformers.utils import ModelOutput
 
-from ...util.warn import warn_user
 from ..core.calls import CALLS, DecoderCalls
 from ..core.plan import is_capturing, is_hooked, is_ordinary_call, original_class
 from ..core.refusal import Refusal
-from . import int8_forward, reading
+from . import compiled, int8_forward, reading
 from .backbones import is_decoder
 from .base.arguments import Inputs, by_name
 from .base.callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, targets_of
@@ -46,14 +45,12 @@ def find_heads(model: nn.Module, backbones: list[nn.Module]) -> list[PreTrainedM
 def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., object]]:
     """Return the methods that replace those of a model's class."""
 
+    @compiled.leaving_for_trainers
     def call(self: PreTrainedModel, *args: object, **kwargs: object) -> object:
         return _watch(self, functools.partial(plain.__call__, self), args, kwargs)
 
     @functools.wraps(plain.forward)
     def forward(self: PreTrainedModel, *args: object, **kwargs: object) -> object:
-        if torch.compiler.is_dynamo_compiling() and self.training and CALLS in self.base_model.__dict__:
-            options = self.base_model.__dict__[CALLS].options
-            _warn_of_compilation(options.packing, options.logits)
         calls = _calls_of(self)
         inputs = None if calls is None else by_name(plain.forward, args, kwargs)
         if calls is None or inputs is None:
@@ -81,16 +78,6 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
             return plain.generate(self, *args, **kwargs)
 
     return {"__call__": call, "forward": forward, "generate": generate}
-
-
-def _warn_of_compilation(packing: bool | None, logits: bool | None) -> bool:
-    """Dynamo calls this once while it traces, and takes the result for a constant."""
-    for option in ["packing=True"] * bool(packing) + ["logits=False"] * (logits is False):
-        warn_user(f"use_backend: {option} has no effect: the whole model is compiled")
-    return True
-
-
-_warn_of_compilation._dynamo_marked_constant = True  # type: ignore[attr-defined]
 
 
 def _runs_only_library_code(model: PreTrainedModel, args: tuple[object, ...], kwargs: Inputs) -> bool:
@@ -169,9 +156,12 @@ def _with_head_of_trl(
     if reason := trl_head.install(TRL_HEAD, SCREENING):
         TRL_HEAD.count(model.base_model, reason)
 
+    if is_sft := is_step_of_sft():
+        int8_forward.probe_if_sharded(model, calls)
+
     read = targets_of(inputs) != IGNORED
     with calling(Caller(model.base_model, read, hides_the_rest=True, fused_head=model.get_output_embeddings())):
-        with int8_forward.if_accurate(model, calls, inputs) if is_step_of_sft() else contextlib.nullcontext():
+        with int8_forward.if_accurate(model, calls, inputs) if is_sft else contextlib.nullcontext():
             return call()
 
 
@@ -219,6 +209,7 @@ def _without_logits(
     if reason := _refuse_mode(model) or refuse_head(model, inputs):
         _count_logits(model, calls, reason)
         return None
+    int8_forward.probe_if_sharded(model, calls)
     if not (targets_of(inputs) != IGNORED).any():
         CHUNKED_HEAD.count(model.base_model, Refusal("no token is trained"))
         return None

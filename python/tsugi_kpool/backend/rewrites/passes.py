@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
+from ..core import sharding
 from ..core.calls import CALLS, DecoderCalls
 from ..core.plan import is_capturing, original_class
 from ..core.recompute import dropping_results
@@ -69,6 +70,7 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
     modules, decisions = decide_backbone(backbone, device)
     if decisions.is_recurrent and torch.is_grad_enabled():
         _warn_of_leaking_state(calls, inputs)
+    sharding.warn_if_gathered_in_parts(modules, calls)
     suggest_other_models(backbone, calls)
 
     planner = Planner(backbone, decisions, inputs, caller, device)

@@ -17,7 +17,7 @@ from .base.boundaries import has_boundaries
 from .base.callers import Caller
 from .base.layout import Layout
 from .decisions import BackboneDecisions, decide_backbone
-from .layers import attention
+from .layers import attention, flash
 from .packing import last_layer, masks
 from .packing.batch import (
     NOT_PADDING,
@@ -167,6 +167,8 @@ class Planner:
     def _refuse_batch(self, batch: Batch) -> Refusal | None:
         if not batch.has_usual_positions:
             return ODD_POSITIONS
+        if self._decisions.has_flash and not batch.is_split_as_by_flash:
+            return Refusal("FlashAttention separates the sequences elsewhere than position_ids do")
         if not self._form.is_decoder:
             if batch.real.all() and self._only_read() is None:
                 return NO_PADDING
@@ -207,6 +209,8 @@ class Planner:
     def _in_row(self, batch: Batch, isolated: np.ndarray) -> Plan | Refusal:
         decisions, device = self._decisions, self._device
         if reason := decisions.no_packed_row or PACKED_ROW.decline(self._backbone, self._inputs, batch, self._form):
+            return reason
+        if decisions.has_flash and (reason := flash.verify(self._backbone.config.get_text_config(), device)):
             return reason
 
         layout = batch.row_layout(device, not decisions.has_dropout, isolated)

@@ -6,7 +6,7 @@ that only returns that chunk of its hidden states (``snapshot.py``).
 
 import functools
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 
 import torch
@@ -60,17 +60,20 @@ class Split:
 
         self._head: HeadSnapshot | None = None
         self.decoded: ModelOutput | None = None
-        with self._intercepting(self._decode):
+        with ExitStack() as stack, self._intercepting(functools.partial(self._decode, stack)):
             self.output = (call or self._forward)(**self._inputs)
 
     def _intercepting(self, intercept: Intercept) -> AbstractContextManager[None]:
         read = self._targets != IGNORED
         return calling(Caller(self._model.base_model, read, True, intercept, hides_the_cache=self._hides_the_cache))
 
-    def _decode(self, run: Callable[[], ModelOutput]) -> ModelOutput:
+    def _decode(self, stack: ExitStack, run: Callable[[], ModelOutput]) -> ModelOutput:
         self.decoded = run()
         self._head = HeadSnapshot(self._model, self._inputs, self.decoded)  # inside any wrapper that sets autocast
-        return with_hidden(self.decoded, self.decoded.last_hidden_state[0, :0].detach())
+        stack.enter_context(self._head.gathering())
+
+        nothing = self.decoded.last_hidden_state[0, :0]
+        return with_hidden(self.decoded, nothing if self._head.is_sharded else nothing.detach())
 
     def trained(self) -> tuple[Tensor, Tensor]:
         """Return the hidden states [n, width] and the targets [n] of the trained positions.
@@ -118,13 +121,15 @@ class Split:
         hidden, targets = self.trained()
         count = int((self._targets != IGNORED).sum()) if count is None else count
 
-        logits = self.output.logits
+        # The logits of no token need a gradient only if a parameter after the decoder does, or if the head is sharded.
+        logits, is_sharded = self.output.logits, self._head is not None and self._head.is_sharded
+        is_trained = logits.requires_grad and not is_sharded
         is_class = (self._targets >= 0) & (self._targets < logits.shape[-1])
         are_valid = int(is_class.sum()) == len(targets)  # otherwise torch reports them, or ignores the fillers
         is_fused = are_valid and targets.dtype is torch.int64 and loss.has_kernel(logits)
 
         size = chunk_rows(logits.shape[-1], hidden.device)
-        screened = self._screened(screen, hidden) if screen and is_fused and not logits.requires_grad else None
+        screened = self._screened(screen, hidden) if screen and is_fused and not is_trained else None
         if screened or (is_fused and not hidden.is_cpu):  # without copies, fewer chunks fit the same memory
             size *= 2
 
@@ -133,8 +138,7 @@ class Split:
             total = self._loss(hidden, targets, count)
         else:
             recomputing = functools.partial(self._recomputing, targets, size)
-            # The logits of no token need a gradient only if a parameter after the decoder does.
-            if logits.requires_grad:
+            if is_trained:
                 (each,) = recomputing(hidden)
             else:
                 per_row = screened or (self._by_kernel if is_fused else self._by_torch)
@@ -143,6 +147,8 @@ class Split:
             if self._head is not None:
                 self._head.detach_parameters()
             total = each.sum() / (count.to(each.device) if isinstance(count, Tensor) else count)
+        if is_sharded:  # This adds zero. Its backward pass runs the hooks that gather the weights of the last norm.
+            total = total + logits.sum().to(total)
         return type(self.output)(**{**self.output, "loss": total, "logits": None})
 
     def _screened(self, rewrite: Rewrite, hidden: Tensor) -> PerRow | None:

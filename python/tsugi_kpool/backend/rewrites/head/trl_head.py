@@ -146,7 +146,8 @@ def _log_probs(rewrite: Rewrite, screen: Rewrite, theirs: Function, *args: objec
     caller = _fused_caller()
     first = next(each for each in (*args, *kwargs.values()) if isinstance(each, Tensor))
     is_ours = has_cpu_kernels(first) or (frozen.is_slow_in_torch(first) and not frozen.refuse_product(first))
-    if caller is None or not is_ours:  # on a GPU, TRL has kernels of its own
+    is_of_zero = any(hasattr(each, "ds_id") for each in args)  # for which TRL's function takes no probe's weight
+    if caller is None or is_of_zero or not is_ours:  # on a GPU, TRL has kernels of its own
         return theirs.apply(*args, **kwargs)
 
     count = rewrite.verify(theirs)

@@ -29,16 +29,20 @@ from ..probing.evidence import Candidate
 from ..probing.probe import Mismatch, functions_agree, noise, run_probe
 from ..probing.provenance import foreign_function, functions_of
 from ..probing.survey import registered_functions
+from ..probing.twin import FOR_FLASH
 from . import cpu_attention, cudnn
 
 NAME = "attention"
 #: The attribute of a twin's layer that holds a function to call in place of attention (``packing/masks.py``).
 OBSERVER = "_tsugi_observer"
+#: The attribute of the wrapper in ``flash.py`` that holds transformers' function.
+FLASH = "_tsugi_flash"
 _HOME = "transformers.integrations.sdpa_attention"
 OTHER_SCORES = Refusal("an option changes its scores, such as a cap, sinks or a bias")
 NO_KERNEL = Refusal("no enabled kernel takes its heads, dtype or window on this device")
 #: The floating-point options that the kernels implement, or that only pass through on their way to the loss.
 _USUAL_OPTIONS = ("scaling", "dropout", "labels", "num_items_in_batch")
+_OF_FLASH = ("softcap", "s_aux")
 #: The fewest queries of a row for the CPU's kernel.
 _MIN_QUERIES = 16
 #: The keyword arguments of an attention function, which differ between models.
@@ -62,8 +66,13 @@ def is_causal(module: nn.Module, options: Options) -> bool:
     return bool(getattr(module, "is_causal", True) if given is None else given)
 
 
-def _registered() -> AttentionFunction:
-    return sys.modules["transformers.modeling_utils"].ALL_ATTENTION_FUNCTIONS["sdpa"]
+def registered(name: str = "sdpa") -> AttentionFunction | None:
+    return sys.modules["transformers.modeling_utils"].ALL_ATTENTION_FUNCTIONS.get(name)
+
+
+def is_flash(config: object) -> bool:
+    """Return whether the layers with this config call the wrapper in ``flash.py``."""
+    return hasattr(registered(getattr(config, "_attn_implementation", "sdpa")), FLASH)
 
 
 def install(rewrite: Rewrite) -> None:
@@ -92,6 +101,7 @@ def install(rewrite: Rewrite) -> None:
         ):
             return original(module, query, key, value, attention_mask, *args, **options)
 
+        options = _without_options_of_flash(module, options)
         named = dict(zip(parameters_of(original)[4:], args)) if args else {}
         if OBSERVER in module.__dict__:
             return module.__dict__[OBSERVER](query, value, attention_mask, named | options), None
@@ -107,6 +117,13 @@ def install(rewrite: Rewrite) -> None:
 
     attention.__dict__["_tsugi_original"] = original
     functions.register("sdpa", attention)
+
+
+def _without_options_of_flash(module: nn.Module, options: Options) -> Options:
+    """A twin leaves out caps and sinks, which "sdpa" rejects. They do not change which tokens are attended to."""
+    if not (any(name in options for name in _OF_FLASH) and hasattr(getattr(module, "config", None), FOR_FLASH)):
+        return options
+    return {name: value for name, value in options.items() if name not in _OF_FLASH}
 
 
 class _Call(NamedTuple):
@@ -150,14 +167,15 @@ def refuse_implementation(config: object) -> Refusal | None:
         )
     if reason := foreign_function(registered_functions()[:1]):
         return reason
-    is_installed = getattr(_registered(), "__globals__", None) is globals()
+    is_installed = getattr(registered(), "__globals__", None) is globals()
     return None if is_installed else Refusal("the attention function 'sdpa' is registered anew")
 
 
 def verify(layer: Candidate) -> Refusal | None:
     """Return a refusal unless the kernels compute what the library's attention function does."""
-    reason = refuse_implementation(vars(layer.module).get("config"))
-    return reason or _refuse_function(vars(_registered())["_tsugi_original"])
+    if is_flash(config := vars(layer.module).get("config")):  # which is verified on the device of a packed pass
+        return None
+    return refuse_implementation(config) or _refuse_function(vars(registered())["_tsugi_original"])
 
 
 def _refuse_function(original: AttentionFunction) -> Refusal | None:

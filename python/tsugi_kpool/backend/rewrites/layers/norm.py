@@ -18,6 +18,7 @@ from ....ops.selftest import LORA
 from ...core.plan import has_cpu_kernels, has_hooks, original_class
 from ...core.recompute import Kernels, pays_off, recomputed
 from ...core.refusal import Refusal
+from ...core.sharding import gathers
 from ..base.grants import refuse_size
 from ..base.rewrite import no_kernel
 from ..probing.copies import shallow_copy
@@ -104,9 +105,13 @@ def present_code(module: nn.Module) -> Callable[..., Tensor]:
 
 
 def weight_of(module: nn.Module) -> Tensor | None:
-    """Return the weight, unless hooks may offload or shard it before the result is needed again."""
+    """Return the weight or a copy, or None if hooks may take it away before the result is needed again."""
+    weight = module._parameters.get("weight")
+    if gathers(module) and weight is not None and not weight.requires_grad:
+        return weight.clone()
+
     may_move = has_hooks(module) or getattr(module.__dict__.get("_hf_hook"), "offload", False)
-    return None if may_move else module._parameters.get("weight")
+    return None if may_move else weight
 
 
 def decline(formula: Formula | None, module: nn.Module, x: Tensor) -> Refusal | None:
@@ -125,7 +130,7 @@ def decline(formula: Formula | None, module: nn.Module, x: Tensor) -> Refusal | 
 
 
 def compute(formula: Formula | None, module: nn.Module, x: Tensor) -> Tensor:
-    weight = module._parameters["weight"]
+    weight = weight_of(module)
     assert formula is not None and weight is not None
     if not x.is_cpu:  # torch's kernel saves only its input too
         return _by_torch(formula, x, weight)

@@ -5,7 +5,9 @@ All models of a family share that function. An accelerated model marks its cosin
 
 import functools
 import sys
+import weakref
 from collections.abc import Callable
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -24,20 +26,17 @@ from ..probing import liger
 from ..probing.evidence import Candidate
 from ..probing.probe import Mismatch, functions_agree, noise
 
-#: The attribute of the cosines that holds a :class:`_Mark`.
+#: The attribute of the cosines' storage that holds a :class:`_Mark`. Hooks of ZeRO pass on another tensor.
 _MARK = "_tsugi_rope"
 _PARAMETERS = ("q", "k", "cos", "sin")
 Rotate = Callable[..., tuple[Tensor, Tensor]]
 
 
-class _Mark:
+class _Mark(NamedTuple):
     """Names the rotary embedding that has made these cosines. Copies and pickles of them are not marked."""
 
-    def __init__(self, module: nn.Module, rotates_parts: bool):
-        self.module, self.rotates_parts = module, rotates_parts
-
-    def __reduce__(self) -> tuple[type, tuple[()]]:
-        return bool, ()
+    module: weakref.ref[nn.Module]
+    rotates_parts: bool
 
 
 def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forward:
@@ -47,8 +46,8 @@ def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forw
         angles = inner(self, *args, **kwargs)
         if isinstance(verdict := verdict_of(rewrite, plain, self), Refusal):
             rewrite.count(self, verdict)
-        elif isinstance(angles, tuple):
-            setattr(angles[0], _MARK, _Mark(self, verdict))
+        elif isinstance(angles, tuple) and type(angles[0]) is Tensor:
+            setattr(angles[0].untyped_storage(), _MARK, _Mark(weakref.ref(self), verdict))
         return angles
 
     return forward
@@ -107,15 +106,16 @@ def decline(rotates_parts: bool, q: Tensor, k: Tensor, cos: Tensor, sin: Tensor)
 
 def _apply(rewrite: Rewrite, original: Rotate, *args: Tensor, **kwargs: object) -> tuple[Tensor, Tensor]:
     cos = args[2] if len(args) > 2 else kwargs.get("cos")
-    mark = None if torch.compiler.is_compiling() else getattr(cos, _MARK, None)
-    if not (mark and CALLS in mark.module.__dict__ and is_ordinary_call()):
+    mark = getattr(cos.untyped_storage(), _MARK, None) if is_ordinary_call() and type(cos) is Tensor else None
+    module = None if mark is None else mark.module()
+    if mark is None or module is None or CALLS not in module.__dict__:
         return original(*args, **kwargs)
 
     inputs = args if len(args) == 4 and not kwargs else _by_name(original, args, kwargs)
     reason = rewrite.decline(mark.rotates_parts, *inputs) if inputs else OTHER_ARGUMENTS
-    rewrite.count(mark.module, reason)
+    rewrite.count(module, reason)
     if not inputs:
-        rewrite.warn_if_expected(mark.module, reason)
+        rewrite.warn_if_expected(module, reason)
     return original(*args, **kwargs) if reason else _rotate(*inputs)
 
 

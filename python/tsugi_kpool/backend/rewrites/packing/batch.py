@@ -29,7 +29,7 @@ INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids", *TOKEN
 #: The names of the cache in the versions of transformers.
 CACHES = ("cache", "past_key_values", "cache_params")
 #: Arguments that pass through a backbone.
-UNUSED = ("labels", "shift_labels", "num_items_in_batch", "logits_to_keep", *BOUNDARIES)
+UNUSED = ("labels", "shift_labels", "num_items_in_batch", "logits_to_keep", "max_length_q", "max_length_k", *BOUNDARIES)
 #: Outputs that would have the packed shape, or that would be copies outside the loss's graph.
 _OF_LAYERS = ("output_attentions", "output_hidden_states")
 OUTPUTS = (*_OF_LAYERS, "output_router_logits")
@@ -221,6 +221,19 @@ class Batch:
         """Whether the call's boundaries are where attention separates its sequences."""
         starts = starts_of(self._inputs, self.real.shape)
         return starts is not None and bool(self.real.all() and (starts == self.starts).all())
+
+    @property
+    def is_split_as_by_flash(self) -> bool:
+        """Without padding, FlashAttention follows the boundaries, or splits a single row at its least position."""
+        if not self.real.all():
+            return True
+        if self._inputs.get("cu_seq_lens_q") is not None:
+            return self.follows_boundaries
+        return bool(
+            (self.starts == (self.positions == self.positions.min())).all()
+            if len(self.real) == 1
+            else not self.is_joined
+        )
 
     def row_layout(self, device: torch.device, shares_prefixes: bool, isolated: np.ndarray | None) -> Layout:
         sharing = np.full(len(self.real), shares_prefixes)

@@ -2,7 +2,8 @@
 
 A twin without adapters reads fixed tokens twice. Its first pass gives each linear layer its column scales, and its
 second pass measures how far int8 then moves the predictions. If that is too far, further passes find the layers that
-must stay out of int8. None of this depends on the user's data or on the training.
+must stay out of int8. None of this depends on the user's data or on the training. So under FSDP2, all ranks take the
+same passes, in which they gather one weight at a time.
 """
 
 import itertools
@@ -21,6 +22,7 @@ from ....ops import int8_matmul
 from ....ops.frozen import Precision
 from ....ops.int8 import Balanced, OnGpu, Passes
 from ....ops.selftest_int8 import methods_on
+from ...core import sharding
 from ...core.calls import CALLS
 from ...core.plan import is_linear, weight_of
 from ...core.refusal import Refusal
@@ -28,6 +30,7 @@ from ...frozen import dense, gpu_int8
 from ...frozen.experts import Experts, Routing
 from ...frozen.quantized import HALF, INT8_KERNELS, is_quantized, read_layout
 from ...frozen.widened import product_of
+from .copies import shallow_copy
 from .probe import Mismatch, noise
 from .twin import MAX_ELEMENTS, TwinBuilder
 
@@ -181,7 +184,15 @@ class _Linear(_Layer):
 
     def __init__(self, layer: nn.Module):
         super().__init__(layer)
-        vars(self).update(weight=layer.weight, bias=layer._parameters["bias"])
+        bias = layer._parameters["bias"]
+        vars(self).update(weight=layer.weight, bias=None if bias is None else sharding.whole(bias))
+
+    def _gathered(self) -> nn.Module:
+        if not sharding.is_under_fsdp(self.layer):
+            return self.layer
+        copy = shallow_copy(self.layer)
+        vars(copy)["_parameters"] = {"weight": sharding.whole(self.layer.get_parameter("weight")), "bias": None}
+        return copy
 
     def forward(self, x: Tensor) -> Tensor:
         is_router = CALLS in vars(self.layer) and vars(self.layer)[CALLS].is_head
@@ -207,22 +218,23 @@ class _Linear(_Layer):
         return y.contiguous()
 
     def _multiply(self, x: Tensor, int8: Passes = "off", is_backward: bool = False) -> Tensor:
+        layer = self._gathered()
         if x.is_cuda:
-            return self._multiply_on_gpu(x, int8, is_backward).float()
-        if not is_quantized(self.layer):
-            weight = weight_of(self.layer)
+            return self._multiply_on_gpu(layer, x, int8, is_backward).float()
+        if not is_quantized(layer):
+            weight = weight_of(layer)
             return dense.product(x.to(weight.dtype), weight.mT if is_backward else weight, None, int8).float()
 
-        blocks = read_layout(self.layer)
+        blocks = read_layout(layer)
         if isinstance(blocks, Refusal):
             raise Mismatch(blocks)
         x = x.to(_dtype_for_blocks())
         return blocks.multiply(x, None, is_backward, Precision(int8, allows_int16=True)).float()
 
-    def _multiply_on_gpu(self, x: Tensor, int8: Passes, is_backward: bool) -> Tensor:
-        weight, dtype = gpu_int8.weight_of_layer(self.layer)
+    def _multiply_on_gpu(self, layer: nn.Module, x: Tensor, int8: Passes, is_backward: bool) -> Tensor:
+        weight, dtype = gpu_int8.weight_of_layer(layer)
         x = x.to(dtype)
-        outputs, inputs = gpu_int8.sizes_of(self.layer)
+        outputs, inputs = gpu_int8.sizes_of(layer)
         if isinstance(int8, str) or dtype not in HALF or not int8_matmul.fits(_ROWS * _LENGTH, outputs, inputs):
             return weight.backward(x) if is_backward else weight.forward(x)
 
@@ -252,9 +264,9 @@ class _Head(_Linear):
         if is_quantized(self.layer):
             logits = self._multiply(x)[..., :_CLASSES]
         elif x.is_cuda:
-            logits = F.linear(x.float(), weight_of(self.layer)[:_CLASSES].float())
+            logits = F.linear(x.float(), weight_of(self._gathered())[:_CLASSES].float())
         else:
-            logits = product_of(x.float(), weight_of(self.layer)[:_CLASSES].mT)
+            logits = product_of(x.float(), weight_of(self._gathered())[:_CLASSES].mT)
         return logits if self.bias is None else logits + self.bias[:_CLASSES]
 
 
@@ -301,7 +313,8 @@ class _RealTwinBuilder(TwinBuilder):
     def _build(self, module: nn.Module) -> nn.Module:
         if isinstance(module, BaseTunerLayer):
             return self.twin_of(module.get_base_layer())
-        if is_linear(module) or is_quantized(module):
+        # FSDP2 gives the output layer a class of its own.
+        if is_linear(module) or is_quantized(module) or (isinstance(module, nn.Linear) and sharding.gathers(module)):
             self.layers.append(_Head(module) if module in self._of_head else _Linear(module))
             return self.layers[-1]
         if module in self._mixtures:
@@ -323,6 +336,7 @@ class _RealTwinBuilder(TwinBuilder):
         """Every setting stays as it is."""
 
     def _copy_tensor(self, tensor: Tensor) -> Tensor:
+        tensor = sharding.whole(tensor)
         if tensor.numel() > MAX_ELEMENTS or not tensor.is_floating_point():
             return tensor.detach()
         return tensor.detach().to(torch.float32, copy=True)

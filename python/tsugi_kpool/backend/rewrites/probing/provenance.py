@@ -10,6 +10,7 @@ from torch import nn
 
 from ...core.plan import original_class
 from ...core.refusal import Refusal
+from ...core.sharding import is_gathered_in_parts, is_gathering_hook
 from . import liger
 
 #: Packages whose layers are quantized equivalents of ``nn.Linear``.
@@ -21,6 +22,8 @@ _LIBRARIES = frozenset(
         *sys.stdlib_module_names - {"unittest"},  # whose mocks are the user's
     }
 )
+#: The code of DeepSpeed that only moves weights and gradients, or times a pass.
+_OF_ZERO = ("deepspeed.runtime.zero.", "deepspeed.runtime.engine", "deepspeed.utils.nvtx")
 #: The modules of torch whose classes keep a layer's code and shapes. FSDP1 and ``torch.compile`` do not.
 _TORCH_LAYERS = (
     "torch.nn.modules.",
@@ -30,7 +33,7 @@ _TORCH_LAYERS = (
 #: transformers leaves this on its layers for good. It does nothing unless a call asks for their outputs.
 _CAPTURING_HOOK = "output_capturing_hook"
 #: Hooks of the libraries that treat all tokens alike, by a part of their qualified name.
-_HARMLESS_HOOKS = ("make_inputs_require_grad", _CAPTURING_HOOK, "FSDPState", "_register_group_forward_hooks")
+_HARMLESS_HOOKS = ("make_inputs_require_grad", _CAPTURING_HOOK, "_with_input_gradient")
 #: ``packing/neftune.py`` gives this hook the rows that it expects.
 _NEFTUNE_HOOK = "neftune_post_forward_hook"
 #: The parts of this package whose hooks only count passes, and read their losses or their real tokens.
@@ -54,7 +57,9 @@ def foreign_origin(function: object) -> str | None:
     for each in _unwrapped(function):
         if hasattr(each, "_torchdynamo_orig_callable") and not hasattr(each, "_torchdynamo_disable"):
             return _COMPILED
-        if package_of(origin := _origin_of(each)) not in _LIBRARIES and not liger.is_known(each):
+        if package_of(origin := _origin_of(each)) not in _LIBRARIES and not (
+            origin.startswith(_OF_ZERO) or liger.is_known(each)
+        ):
             return origin
     return None
 
@@ -147,6 +152,8 @@ def patch_of(module: nn.Module) -> str | None:
 
     if name := foreign_hook(module):
         return f"has a hook ({name})"
+    if is_gathered_in_parts(module):
+        return "is gathered in parts by ZeRO"
 
     if "forward" in own and not _has_usual_forward(module):
         return "is compiled" if foreign_origin(own["forward"]) == _COMPILED else "has a forward of its own"
@@ -157,7 +164,8 @@ def foreign_hook(module: nn.Module) -> str | None:
     """Return the name of a hook of this instance that may read or change any result, or None."""
     for hook in hooks_of(module):
         name = getattr(hook, "__qualname__", None) or type(hook).__name__
-        is_harmless = _origin_of(hook).startswith(_OBSERVERS) or any(part in name for part in _HARMLESS_HOOKS)
+        is_harmless = _origin_of(hook).startswith(_OBSERVERS + _OF_ZERO) or is_gathering_hook(hook)
+        is_harmless |= any(part in name for part in _HARMLESS_HOOKS)
         is_harmless |= name == _NEFTUNE_HOOK and isinstance(module, nn.Embedding)
         if foreign_origin(hook) or not is_harmless:
             return name

@@ -14,8 +14,12 @@ WRAPPERS = _functions(
     {
         "accelerate.hooks": "new_forward",
         "accelerate.utils.operations": "__call__ forward",
+        "deepspeed.runtime.engine": "forward",
+        "deepspeed.utils.nvtx": "wrapped_fn",
         "peft.peft_model": "forward",
         "peft.tuners.tuners_utils": "forward",
+        "torch._compile": "inner",
+        "torch._dynamo.eval_frame": "__call__ _fn compile_wrapper",
         "torch.amp.autocast_mode": "decorate_autocast",
         "torch.nn.modules.module": "_wrapped_call_impl _call_impl inner",
         "torch.nn.parallel.distributed": "forward _run_ddp_forward",

@@ -74,7 +74,8 @@ def take_survey(modules: list[nn.Module]) -> Survey:
         if classes[index] is nn.Dropout:
             settings[index] = [own["training"], own["p"]]
         elif classes[index] in with_settings:
-            settings[index] = [value for value in own.values() if type(value) in _SCALARS]
+            values = _without_counters(own) if "ds_id" in own else own.values()
+            settings[index] = [value for value in values if type(value) in _SCALARS]
             settings[index].append(provenance.adds_noise(module))
             if any(map(callable, own.values())):
                 patch = patch or provenance.foreign_attribute(module)
@@ -88,6 +89,11 @@ def take_survey(modules: list[nn.Module]) -> Survey:
         if patch:
             patches[index] = patch
     return Survey(classes, settings, patches, [*map(_describe, configs.values())], _functions(distinct), kinds)
+
+
+def _without_counters(attributes: dict[str, object]) -> list[object]:
+    """DeepSpeed numbers the modules, and counts their passes."""
+    return [value for name, value in attributes.items() if not name.startswith(("ds_", "applied_pre_backward"))]
 
 
 @functools.cache

@@ -21,12 +21,15 @@ from transformers import PretrainedConfig
 
 from ...core.calls import CALLS
 from ...core.plan import class_name, is_linear, original_class
+from ...core.sharding import shape_of
 from . import liger
 from .probe import Mismatch, noise
 from .provenance import QUANTIZERS, package_of
 
 #: The attributes of configs and modules that limit how far attention reaches.
 WINDOWS = ("sliding_window", "attention_chunk_size")
+#: Marks the config of a twin in which "sdpa" stands for a FlashAttention.
+FOR_FLASH = "_tsugi_for_flash"
 #: ModernBERT's config has twice its window under this name.
 _BOTH_SIDES = "local_attention"
 _FP8_LINEAR = "transformers.integrations.finegrained_fp8.FP8Linear"
@@ -144,7 +147,7 @@ class TwinBuilder:
             return self._windows.get(value, value)
         if type(value) is int and name == _BOTH_SIDES and value // 2 in self._windows:
             return 2 * self._windows[value // 2]
-        if type(value) in (dict, OrderedDict) and isinstance(value, dict):
+        if isinstance(value, dict) and (type(value) in (dict, OrderedDict) or name == "_parameters"):
             return {key: self._copy(key, item) for key, item in value.items()}
         if isinstance(value, PretrainedConfig):
             return self._copy_config(value)
@@ -154,22 +157,26 @@ class TwinBuilder:
         if id(config) not in self._twins:
             twin = self._twins[id(config)] = object.__new__(type(config))
             vars(twin).update({name: self._copy(name, value) for name, value in vars(config).items()})
+            if "flash" in str(config._attn_implementation):  # which needs a GPU
+                vars(twin).update({"_attn_implementation_internal": "sdpa", FOR_FLASH: True})
             if windows_of(twin) != {self._windows.get(window, window) for window in windows_of(config)}:
                 raise Mismatch("the model derives its window in its own way")
         return self._twins[id(config)]
 
     def _copy_tensor(self, tensor: Tensor) -> Tensor:
         """Buffers keep their values, because masks and the frequencies of RoPE are part of a model's definition."""
-        if self._is_meta or tensor.numel() > MAX_ELEMENTS:
-            dtype = torch.float32 if tensor.is_floating_point() else tensor.dtype
-            return torch.empty(tensor.shape, dtype=dtype, device="meta")
+        shape = shape_of(tensor)
+        if self._is_meta or shape.numel() > MAX_ELEMENTS:
+            return torch.empty(
+                shape, dtype=torch.float32 if tensor.is_floating_point() else tensor.dtype, device="meta"
+            )
         if not tensor.is_floating_point():
             return tensor.detach().to("cpu", copy=True)
         if not (isinstance(tensor, nn.Parameter) or tensor.is_meta):
             return tensor.detach().to("cpu", torch.float32, copy=True)
-        if tensor.ndim > 1:
-            return self._synthetic(*tensor.shape)
-        return 1 + self._draw(tensor.numel(), 16).view(tensor.shape)
+        if len(shape) > 1:
+            return self._synthetic(*shape)
+        return 1 + self._draw(shape.numel(), 16).view(shape)
 
     def _synthetic(self, *shape: int) -> Tensor:
         """Return a random weight of any shape. Its rows overlap in memory."""
@@ -205,7 +212,10 @@ def _shrunk(windows: Sequence[int]) -> dict[int, int]:
 def _has_bias(layer: nn.Module) -> bool:
     """With a bias, padding that a recurrent layer has set to zero still reaches the tokens after it."""
     base = layer.get_base_layer() if isinstance(layer, BaseTunerLayer) else layer
-    return getattr(base, "bias", None) is not None or any(vars(layer).get("lora_bias", {}).values())
+    bias = (
+        base._parameters.get("bias") if "bias" in base._parameters else getattr(base, "bias", None)
+    )  # ZeRO gathers on access
+    return bias is not None or any(vars(layer).get("lora_bias", {}).values())
 
 
 def features_of(module: nn.Module) -> tuple[int, int] | None:

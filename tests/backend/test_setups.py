@@ -1,0 +1,99 @@
+"""The bare line keeps its gain and its gradients in the setups that users of GPUs run."""
+
+import dataclasses
+import importlib.util
+import warnings
+
+import pytest
+import torch
+
+from decoders import error
+from support.setup_gains import COLUMNS, GAINS
+from support.setup_steps import SETUPS, Setup, save_model, train
+from support.sync_worker import launch
+from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
+
+pytestmark = pytest.mark.long("starts ranks")
+needs_deepspeed = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="run `make test-deepspeed`")
+#: Wide enough for int8.
+WIDE = dict(dtype=torch.bfloat16, hidden_size=256, intermediate_size=256, head_dim=64, initializer_range=0.02)
+#: The rewrites whose counts differ. transformers gives the last norm another class, and TRL gathers its head itself.
+OTHER_COUNTS = {"FSDP2 at load": "RMSNorm", "ZeRO-3": "TRL's head"}
+
+
+def cases():
+    for name in GAINS:
+        of_zero = [pytest.mark.exhaustive, needs_deepspeed] * name.startswith("ZeRO")
+        for kind in ("Trainer", "SFTTrainer"):
+            yield pytest.param(name, kind, SETUPS[name].ranks, marks=of_zero)
+        if name in ("FSDP2", "FSDP2 at load", "ZeRO-2", "ZeRO-3"):
+            yield pytest.param(name, "Trainer", 4, marks=[pytest.mark.exhaustive, *of_zero])
+
+
+def compare(rank, name, kind, narrow, wide):
+    """With dropout, PEFT draws other masks. So that step is compared with the line alone, without this setup."""
+    setup = SETUPS[name]
+    without_setup = Setup(load=setup.load) if "QLoRA" in name else Setup()
+    in_16_bits = dataclasses.replace(setup, arguments=setup.arguments | dict(bf16=name.startswith("ZeRO")))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "use_backend|tsugi_kpool")
+        return (
+            train(setup, narrow, False, kind),
+            train(setup, narrow, True, kind),
+            train(setup, narrow, True, kind, dropout=0.2),
+            train(without_setup, narrow, True, kind, dropout=0.2),
+            train(in_16_bits, wide, True, kind),
+        )
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("name", "kind", "ranks"), [*cases()])
+def test_the_line_keeps_its_gain_and_its_gradients(name, kind, ranks, tmp_path):
+    if kind != "Trainer":
+        pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
+    folders = save_model(tmp_path / "narrow", "qwen2"), save_model(tmp_path / "wide", **WIDE)
+
+    for of_peft, ours, with_dropout, alone, wide in launch(ranks, compare, name, kind, *folders, timeout=600):
+        assert error(ours.update, of_peft.update) < 1e-4
+        assert error(with_dropout.update, alone.update) < 1e-4 < error(with_dropout.update, ours.update)
+        assert ours.collectives <= of_peft.collectives and bool(ours.collectives) == (ranks > 1)
+
+        counts = ours.ran | {"int8": [int8 for int8, _ in wide.precisions] == ["all"]}
+        counts.setdefault("chunked head", kind == "SFTTrainer")  # which has its own
+        lacks = {column for column, counted in COLUMNS.items() if not counts[counted]}
+        assert lacks == {*GAINS[name][1], *["int8 forward pass"] * (torch.bfloat16 not in INT8_KERNELS)}, wide
+
+        differing = {each for each in alone.ran if ours.ran.get(each) != alone.ran[each]}
+        assert differing <= {*GAINS[name][1], OTHER_COUNTS.get(name)}
+
+
+def after_the_engine(rank, folder):
+    from tsugi_kpool.backend.core import sharding
+
+    sharding.gather_by_blocks = lambda backbone: None
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        of_peft, ours = (train(SETUPS["ZeRO-3"], folder, each) for each in (False, True))
+    return error(ours.update, of_peft.update), [str(each.message) for each in caught]
+
+
+@pytest.mark.exhaustive
+@needs_deepspeed
+def test_a_model_that_zero_gathers_layer_by_layer_is_left_to_peft_with_a_remedy(tmp_path):
+    for difference, messages in launch(2, after_the_engine, save_model(tmp_path), timeout=600):
+        assert difference < 1e-4
+        assert sum("before you call use_backend" in each for each in messages) == 1
+
+
+def compiled_steps(rank, folder):
+    from accelerate.utils import TorchDynamoPlugin
+
+    TorchDynamoPlugin.to_kwargs = lambda _: dict(backend="eager", fullgraph=True)
+    setup = dataclasses.replace(SETUPS["torch_compile"], checkpointing=False)
+    with pytest.warns(UserWarning, match="with fullgraph=True, batches stay padded"):
+        return error(train(setup, folder, True).update, train(Setup(), folder, False).update)
+
+
+@pytest.mark.exhaustive
+def test_a_trainer_that_allows_no_graph_break_stays_compiled(tmp_path):
+    assert launch(1, compiled_steps, save_model(tmp_path), timeout=600)[0] < 1e-4
