@@ -27,7 +27,7 @@ from .frozen.quantized import BUILD_INFO
 from .report.backend_report import BackendReport
 from .report.inspection import inspect_model, unsupported_reason
 from .rewrites import installation
-from .rewrites.backbones import find_backbones
+from .rewrites.backbones import find_backbones, is_decoder
 from .rewrites.base.rewrite import warn_of_version
 from .subclasses import default_layers, restore_layer, swap_layer, swapped_layers
 
@@ -164,7 +164,9 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
 
     for backbone in backbones:
         swap(backbone, default.decoder_calls if default else DecoderCalls())
-    unadapted = [layer for backbone in backbones for layer in unadapted_layers(backbone) if layer not in heads]
+    unadapted = [
+        each for decoder in filter(is_decoder, backbones) for each in unadapted_layers(decoder) if each not in heads
+    ]
     for module in (*others, *unadapted):
         swap(module, default.frozen_calls[0] if default else Calls())
 

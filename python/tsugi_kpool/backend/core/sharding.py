@@ -42,6 +42,12 @@ def is_under_fsdp(module: nn.Module) -> bool:
     return bool(module.__dict__.get("_is_fsdp_managed_module"))
 
 
+def is_offloaded(weight: Tensor) -> bool:
+    """Return whether FSDP2 keeps this shard on another kind of device than it computes on."""
+    mesh = getattr(weight, "device_mesh", None)
+    return mesh is not None and mesh.device_type != weight.device.type
+
+
 def whole(weight: Tensor) -> Tensor:
     """Gather a weight of FSDP2, which every rank must do at the same time. Return any other as it is."""
     gather = getattr(type(weight), "full_tensor", None)

@@ -41,7 +41,7 @@ from ..core.plan import (
     weight_of,
 )
 from ..core.refusal import Refusal
-from . import sparse_head, widened
+from . import balancing, sparse_head, widened
 from .expert_weight import is_grouped_fallback
 from .quantized import (
     AMX,
@@ -233,6 +233,8 @@ def linear_forward(planned: Callable[[nn.Linear, Tensor], Tensor]) -> Callable[[
         is_traced = torch.compiler.is_compiling() or torch._C._get_tracing_state() or type(input) is not Tensor
         if is_traced:
             return planned(self, input)
+        if input.is_cuda and balancing.current() is None:  # a GPU gains only in a pass in int8
+            return nn.Linear.forward(self, input)
         if input.dtype is not torch.float32 or torch.is_autocast_enabled("cpu"):
             output = _trained_in_float32(self, input)
             return planned(self, input) if output is None else output

@@ -98,7 +98,7 @@ class UnadaptedPlan(Plan):
 
 def unadapted_layers(module: nn.Module) -> Iterator[nn.Module]:
     """Yield the layers without adapters that may gain from int8. A trainer may move them to a GPU only later."""
-    if "cuda" not in DEVICE_TYPES or not torch.cuda.is_available():
+    if "cuda" not in DEVICE_TYPES or not torch.cuda.device_count():  # which, unlike is_available(), allows a later fork
         return
     for child in module.children():
         if is_eligible(child) and math.sqrt(math.prod(sizes_of(child))) >= selftest_int8.WIDTHS[0]:

@@ -37,7 +37,7 @@ def _leaves_compiler(model: PreTrainedModel) -> bool:
 
 def _decide(packing: bool | None, logits: bool | None, is_language_model: bool) -> bool:
     """Dynamo calls this once while it traces, and takes the result for a constant."""
-    if is_language_model and packing is not False and stack.callers_in_trainer():
+    if is_language_model and packing is not False and _is_under_known_trainer():
         if _may_break_graph():
             return True
         warn_user("use_backend: with fullgraph=True, batches stay padded and keep their logits. Compile without it.")
@@ -49,6 +49,11 @@ def _decide(packing: bool | None, logits: bool | None, is_language_model: bool) 
 
 
 _decide._dynamo_marked_constant = True  # type: ignore[attr-defined]
+
+
+def _is_under_known_trainer() -> bool:
+    frames = stack.callers_in_trainer()
+    return bool(frames) and stack.module_of(frames[-1]).startswith(("transformers.", "trl."))
 
 
 def _may_break_graph() -> bool:

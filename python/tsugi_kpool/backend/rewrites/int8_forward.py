@@ -69,26 +69,28 @@ def if_accurate(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> 
 def probe_if_sharded(model: PreTrainedModel, calls: DecoderCalls) -> None:
     """Under FSDP2, the probe gathers weights. So every rank runs it in its first pass, whatever its batch."""
     backbone, setting = model.base_model, int8_setting(calls)
-    if (
-        not sharding.is_under_fsdp(backbone)
-        or model in _calibrations
-        or setting == "off"
-        or not torch.is_grad_enabled()
-    ):
+    if not (sharding.is_under_fsdp(backbone) and torch.is_grad_enabled()) or setting == "off" or _was_sharded(model):
         return
 
-    device, width = model.device, getattr(model.config.get_text_config(), "hidden_size", 0)
-    modules, decisions = decide_backbone(backbone, device)
-    if device.type == "cuda":
-        gains = 2 * width >= selftest_int8.WIDTHS[0] and any(map(gpu_int8.is_eligible, modules))
-    else:
-        gains = _may_gain(model, device, sys.maxsize) and any(_gains_on_cpu(model.dtype, each) for each in modules)
+    modules, decisions = decide_backbone(backbone, model.device)
+    if not decisions.first_foreign(*SHARED_CODE):
+        refusal = _refuse_model(model) if _may_gain_when_sharded(model, modules) else _SHARDED
+        probe = functools.partial(calibrate, model, {}, _bound_for(setting))
+        _calibrations[model] = _ONCE, refusal or run_probe(probe)
 
-    refusal = decisions.first_foreign(*SHARED_CODE) or _refuse_model(model)
-    if not gains or any(map(EXPERTS.matches, modules)):
-        refusal = _SHARDED
-    probe = functools.partial(calibrate, model, {}, _bound_for(setting))
-    _calibrations[model] = _ONCE, refusal or run_probe(probe)
+
+def _was_sharded(model: PreTrainedModel) -> bool:
+    return model in _calibrations and _calibrations[model][0] == _ONCE
+
+
+def _may_gain_when_sharded(model: PreTrainedModel, modules: list[nn.Module]) -> bool:
+    """Ranks must agree on this, so it depends neither on a batch nor on the self-test's timings."""
+    device, width = model.device, getattr(model.config.get_text_config(), "hidden_size", 0)
+    if any(map(sharding.is_offloaded, model.parameters())) or any(map(EXPERTS.matches, modules)):
+        return False
+    if device.type == "cuda":
+        return 2 * width >= selftest_int8.WIDTHS[0] and any(map(gpu_int8.is_eligible, modules))
+    return _may_gain(model, device, sys.maxsize) and any(_gains_on_cpu(model.dtype, each) for each in modules)
 
 
 def _bound_for(setting: str) -> float:
@@ -164,7 +166,7 @@ def _decline(backbone: PreTrainedModel, inputs: Inputs) -> Refusal | None:
 def _calibration_of(
     model: PreTrainedModel, modules: list[nn.Module], layers: list[nn.Module], bound: float
 ) -> Calibration | Refusal:
-    if model in _calibrations and _calibrations[model][0] == _ONCE:
+    if _was_sharded(model):
         return _calibrations[model][1]
     if any(map(sharding.gathers, modules)):
         return _SHARDED

@@ -114,6 +114,8 @@ class HeadSnapshot:
     def _copy(self, module: nn.Module, decoder: nn.Module) -> nn.Module:
         if module is decoder:
             return self._decoder
+        if module in self._copies:
+            return self._copies[module]
 
         copy = shallow_copy(module)
         own = vars(copy)

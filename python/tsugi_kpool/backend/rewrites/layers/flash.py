@@ -9,6 +9,7 @@ import functools
 import sys
 from collections.abc import Iterable, Sequence
 from types import CodeType, SimpleNamespace
+from typing import Any
 
 import numpy as np
 import torch
@@ -16,6 +17,7 @@ from torch import Tensor, nn
 
 from ....util.rows import repeat_rows
 from ...core.refusal import Refusal
+from ..base.arguments import parameters_of
 from ..base.layout import LAYOUT, Layout
 from ..base.rewrite import Rewrite
 from ..probing.probe import Mismatch, functions_agree, noise, run_probe
@@ -32,11 +34,14 @@ def install(rewrite: Rewrite) -> None:
     original = sys.modules["transformers.integrations.flash_attention"].flash_attention_forward
 
     @functools.wraps(original)
-    def attention(module: nn.Module, *inputs: Tensor, **options: object) -> tuple[Tensor, Tensor | None]:
-        if not isinstance(layout := options.pop(LAYOUT, None), Layout):
-            return original(module, *inputs, **options)
+    def attention(module: nn.Module, *args: Any, **options: Any) -> tuple[Tensor, Tensor | None]:
+        if (layout := options.pop(LAYOUT, None)) is None:
+            return original(module, *args, **options)
+
         rewrite.count(module)
-        return without_isolated(functools.partial(_packed, original, module, layout, options), inputs[:3], layout), None
+        named = dict(zip(parameters_of(original), args)) | options
+        states = [named.pop(name) for name in ("query", "key", "value")]
+        return without_isolated(functools.partial(_packed, original, module, layout, named), states, layout), None
 
     vars(attention)[FLASH] = original
     for name in [name for name, function in functions._global_mapping.items() if function is original]:

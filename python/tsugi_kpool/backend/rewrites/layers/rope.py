@@ -106,9 +106,9 @@ def decline(rotates_parts: bool, q: Tensor, k: Tensor, cos: Tensor, sin: Tensor)
 
 def _apply(rewrite: Rewrite, original: Rotate, *args: Tensor, **kwargs: object) -> tuple[Tensor, Tensor]:
     cos = args[2] if len(args) > 2 else kwargs.get("cos")
-    mark = getattr(cos.untyped_storage(), _MARK, None) if is_ordinary_call() and type(cos) is Tensor else None
+    mark = getattr(cos.untyped_storage(), _MARK, None) if ops.is_eager() and type(cos) is Tensor else None
     module = None if mark is None else mark.module()
-    if mark is None or module is None or CALLS not in module.__dict__:
+    if mark is None or module is None or CALLS not in module.__dict__ or not is_ordinary_call():
         return original(*args, **kwargs)
 
     inputs = args if len(args) == 4 and not kwargs else _by_name(original, args, kwargs)

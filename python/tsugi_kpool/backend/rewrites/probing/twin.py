@@ -157,7 +157,7 @@ class TwinBuilder:
         if id(config) not in self._twins:
             twin = self._twins[id(config)] = object.__new__(type(config))
             vars(twin).update({name: self._copy(name, value) for name, value in vars(config).items()})
-            if "flash" in str(config._attn_implementation):  # which needs a GPU
+            if "flash" in str(vars(config).get("_attn_implementation_internal")):  # which needs a GPU
                 vars(twin).update({"_attn_implementation_internal": "sdpa", FOR_FLASH: True})
             if windows_of(twin) != {self._windows.get(window, window) for window in windows_of(config)}:
                 raise Mismatch("the model derives its window in its own way")
