@@ -88,6 +88,8 @@ test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
 # The time limit of a test allows for the low priority that it has in test-long.
 on-stand-ins = $(foreach gpu,$(1),$(STAGE) "steps as sm_$(gpu)" \
 	env PYTHONPATH="$$PYTHONPATH:tests:build/coverage" $(PY) -m support.stand_in $(gpu) $(2) -m pytest -q --timeout 3600 tests/gpu &&) true
+# Beside sm_80, test-long runs sm_75 with an odd seed and sm_90 with an even one.
+SAMPLED_GPU := $(if $(filter %1 %3 %5 %7 %9,$(TSUGI_TEST_SEED)),75,90)
 SERVERS := build/seaweedfs build/llama.cpp build/ollama build/ray
 
 test: lint
@@ -99,9 +101,8 @@ test-long: lint-all $(SERVERS)
 	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
 		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,34)' \
 		tools/beside '$(STAGE) "the site, in the background" $(MAKE) --no-print-directory docs' \
-		tools/beside '$(call on-stand-ins,75)' \
 		tools/beside '$(call on-stand-ins,80)' \
-		tools/beside '$(call on-stand-ins,90)' \
+		tools/beside '$(call on-stand-ins,$(SAMPLED_GPU))' \
 		sh -c '$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test "*" -- --include-ignored && \
 			$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long'
 

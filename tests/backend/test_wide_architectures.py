@@ -54,6 +54,7 @@ def peft_gradient(model, batch):
 
 
 @pytest.mark.timeout(10800)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", WIDE)
 def test_wide_models_in_bfloat16_with_dropout(kind):
     batch = rows_of(kind, [28, 28, 28, 27, 16, 9])

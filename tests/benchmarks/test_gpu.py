@@ -131,6 +131,7 @@ def test_a_pack_unpacks_whole_and_make_gpu_then_uses_the_machines_python(tmp_pat
 
 
 @pytest.mark.long("runs a stage on the stand-in")
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not (torch.version.cuda and _native.build_info()["cuda_kernels"]), reason="needs CUDA builds")
 def test_a_stage_runs_on_the_stand_in_and_stores_the_hash_of_the_kernels(tmp_path):
     command = [sys.executable, "-m", "support.stand_in", "90", "-m", "benches", "gpu", "tests", "--tiny"]

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-import random
 import re
 from pathlib import Path
 
 import pytest
 
-from support import forked, sampling
+from support import forked
 from support.engines import Ollama, llama_server, needs_llama_cpp, needs_ollama
 
-ROOT = Path(__file__).parents[2]
 CHATML = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
@@ -25,27 +23,17 @@ def run(*arguments, program=("-m", "tsugi_kpool")):
     return done
 
 
-def write_sample(count):
-    """Write so many rows of the built-in table, among them the one that README asks about. Return the file's name."""
-    header, *rows = (ROOT / "python/tsugi_kpool/data/faq.csv").read_text(encoding="utf-8").splitlines()
-    (asked,) = (row for row in rows if "Which bus goes there?" in row)
-    rows.remove(asked)
-    chosen = random.Random(sampling.SEED).sample(rows, count - 1)
-    Path("faq.csv").write_text("\n".join([header, asked, *chosen]), encoding="utf-8")
-    return "faq.csv"
-
-
 @pytest.mark.long("trains SmolLM2-135M-Instruct, and serves it")
 @pytest.mark.timeout(1800)
 @needs_ollama
 @needs_llama_cpp
-@pytest.mark.parametrize("facts", [3, pytest.param(30, marks=pytest.mark.exhaustive)])
-def test_table_is_answered_by_chat_ollama_and_llama_cpp(facts, tmp_path, monkeypatch):
+@pytest.mark.exhaustive  # test_gguf_engines.py serves tiny models with the same engines
+def test_table_is_answered_by_chat_ollama_and_llama_cpp(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    table = "builtin:faq" if facts == 30 else write_sample(facts)
+    table = "builtin:faq"
     output = run("train", "HuggingFaceTB/SmolLM2-135M-Instruct", table, "--out", "faq", "--merge").stdout
     reproduced = json.loads(Path("faq/train_results.json").read_text())["reproduced"]
-    assert reproduced >= 0.96 * facts and "(0 before)" in output and "are not varied" not in output
+    assert reproduced >= 0.96 * 30 and "(0 before)" in output and "are not varied" not in output
     assert run("chat", "faq", "Which bus goes there?").stdout == "Take bus 47 from Ostwick station.\n"
 
     def reproduced_by(server):

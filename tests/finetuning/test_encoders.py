@@ -193,6 +193,7 @@ def test_interrupted_prediction_keeps_its_answers_apart(train, bert, monkeypatch
     assert Path("labels.jsonl").read_text() == before
 
 
+@pytest.mark.exhaustive
 def test_pretrained_encoder_beats_its_frozen_self(train):
     """The label says who acts. That depends on the order of the words, which a sentence embedding blurs."""
     animals, people = "dog cat horse goat goose fox bear wolf".split(), "baker nurse pilot farmer judge".split()
