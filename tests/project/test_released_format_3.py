@@ -26,7 +26,7 @@ from transformers import AutoTokenizer
 
 from support import forked
 from test_released_runs import distance, stored
-from test_released_train import assert_ended_as_it_did, command, coordinator, expected, extracted, trained_rows
+from test_released_train import IN_STEP, assert_ended_as_it_did, command, coordinator, expected, extracted, trained_rows
 from tsugi_kpool import check_backend, predict, use_backend
 
 ARCHIVE = Path(__file__).parents[1] / "released" / "e27c224" / "train.tar.xz"
@@ -41,7 +41,7 @@ FINISHED = {
     "labels": "--max-steps 60 --lr 1e-2",
     "encoder": "--max-steps 12 --merge",
 }
-#: The command and the tolerance. In local SGD, the ranks' speeds decide how many rows each trains.
+#: The command and the tolerance.
 OF_RANKS = {
     "ranks/ddp": (f"{KINDS['facts']} --epochs 6", 0.05),
     "ranks/batch-per-rank": (f"{KINDS['encoder']} --epochs 3 --batch-size 4", 0.05),
@@ -93,7 +93,8 @@ def test_stopped_folder_resumes(expected, trained_rows, kind, from_config):
 @pytest.mark.parametrize("folder", OF_RANKS)
 def test_two_ranks_resume(expected, folder):
     line, tolerance = OF_RANKS[folder]
-    for rank in forked.run_ranks(2, "-m", "tsugi_kpool", *line.split(), "--out", folder):
+    program = IN_STEP + "from tsugi_kpool.__main__ import main; raise SystemExit(main())"
+    for rank in forked.run_ranks(2, "-c", program, *line.split(), "--out", folder):
         assert rank.returncode == 0, rank.stderr
     assert_ended_as_it_did(folder, expected[folder], tolerance)
 

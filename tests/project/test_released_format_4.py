@@ -22,7 +22,7 @@ import torch
 
 from support import forked
 from test_released_runs import distance, stored
-from test_released_train import assert_ended_as_it_did, command, coordinator, expected, extracted, trained_rows
+from test_released_train import IN_STEP, assert_ended_as_it_did, command, coordinator, expected, extracted, trained_rows
 from tsugi_kpool import predict
 
 ARCHIVE = Path(__file__).parents[1] / "released" / "02b2ae0" / "train.tar.xz"
@@ -87,7 +87,7 @@ def test_stopped_folder_resumes(expected, trained_rows, folder, from_config):
 @pytest.mark.parametrize("folder", OF_RANKS)
 def test_two_ranks_resume_without_a_shared_folder(expected, folder):
     line = OF_RANKS[folder]
-    for rank in forked.run_ranks(2, "-c", WITH_A_FOLDER_PER_RANK, *line.split(), "--out", folder):
+    for rank in forked.run_ranks(2, "-c", IN_STEP + WITH_A_FOLDER_PER_RANK, *line.split(), "--out", folder):
         assert rank.returncode == 0, rank.stderr
     assert_ended_as_it_did("empty", expected[folder], LOCAL_SGD if "local-sgd" in line else ROUNDING)
 

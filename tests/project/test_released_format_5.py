@@ -28,7 +28,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from support import forked
 from test_released_runs import distance, stored
-from test_released_train import assert_ended_as_it_did, command, coordinator, expected, extracted
+from test_released_train import IN_STEP, assert_ended_as_it_did, command, coordinator, expected, extracted
 
 ARCHIVE = Path(__file__).parents[1] / "released" / "70a51108" / "train.tar.xz"
 LOCAL = "--dtype float32 --use-cpu"
@@ -61,10 +61,6 @@ ON_EACH_HOST = """
 import os, sys
 from tsugi_kpool.__main__ import main
 sys.exit(main(sys.argv[1:-1] + [sys.argv[-1] + ("/desk", "/laptop")[int(os.environ["RANK"])]]))
-"""
-IN_STEP = """
-import functools, tsugi_kpool
-tsugi_kpool.SyncConfig.__init__ = functools.partialmethod(tsugi_kpool.SyncConfig.__init__, overlap=False)
 """
 
 pytestmark = pytest.mark.long("continues the runs of an earlier version")
@@ -133,7 +129,6 @@ def test_stopped_folder_resumes(expected, name):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", APART)
 def test_two_hosts_resume_from_their_own_folders(expected, name):
-    """The ranks stay in step, because the weights of overlapped local SGD depend on when its syncs arrive."""
     line, tolerance = APART[name]
     for rank in forked.run_ranks(2, "-c", IN_STEP + ON_EACH_HOST, *line.split(), "--out", f"apart/{name}"):
         assert rank.returncode == 0, rank.stderr

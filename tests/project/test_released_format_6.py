@@ -28,9 +28,9 @@ from safetensors.torch import load_file, save_file
 import tsugi_kpool
 from support import forked
 from support.sync_worker import launch
-from test_released_format_5 import IN_STEP, INT8, LOCAL, LOCAL_SGD, ON_EACH_HOST, ROUNDING, tensors_of
+from test_released_format_5 import INT8, LOCAL, LOCAL_SGD, ON_EACH_HOST, ROUNDING, tensors_of
 from test_released_runs import Net, distance, stored
-from test_released_train import assert_ended_as_it_did, command, expected, extracted
+from test_released_train import IN_STEP, assert_ended_as_it_did, command, expected, extracted
 from tsugi_kpool.__main__ import main
 
 ARCHIVE = Path(__file__).parents[1] / "released" / "326eb137" / "train.tar.xz"

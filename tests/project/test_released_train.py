@@ -38,6 +38,11 @@ ROWS = 60
 TRAIN = "train model chats.jsonl --lora-r 2 --dtype float32 --use-cpu"
 FINISHED = f"{TRAIN} --out finished --max-steps 12 --lr 5e-3 --eval-fraction 0.1 --merge"
 RUNS = {"finished": f"{TRAIN} --epochs 2 --lr 4e-3", "stopped": f"{TRAIN} --epochs 5 --lr 5e-3"}
+#: With overlapped syncs, a rank trains more rows while the other is late, so the weights would depend on the load.
+IN_STEP = """
+import functools, tsugi_kpool
+tsugi_kpool.SyncConfig.__init__ = functools.partialmethod(tsugi_kpool.SyncConfig.__init__, overlap=False)
+"""
 
 pytestmark = [pytest.mark.long("continues the runs of an earlier version"), pytest.mark.usefixtures("brief_report")]
 
