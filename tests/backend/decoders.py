@@ -12,7 +12,7 @@ from support.causal_models import tiny_model
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 from tsugi_kpool.backend.rewrites.base import grants
-from tsugi_kpool.backend.rewrites.head import loss, trl_head
+from tsugi_kpool.backend.rewrites.head import loss
 from tsugi_kpool.backend.rewrites.layers import attention, cpu_attention, mlp, norm, rope
 
 
@@ -22,7 +22,7 @@ def device_kind(request, monkeypatch):
     monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
     monkeypatch.setattr(loss, "_MIN_LOGITS", 0)
     if request.param == "torch":
-        for module in (attention, cpu_attention, norm, trl_head):
+        for module in (attention, cpu_attention, norm):
             monkeypatch.setattr(module, "has_cpu_kernels", lambda *_: False)
         for module in (loss, mlp, rope):
             monkeypatch.setattr(module, "has_kernels", lambda *_: False)

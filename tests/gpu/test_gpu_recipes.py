@@ -119,6 +119,7 @@ def test_recipe_of_the_manual(text, monkeypatch):
     assert has_called("matmul in torch.bfloat16") != IS_T4 and has_called(f"matmul in {HALF}")
     assert has_called("attention_backward") and has_called("tsugi_gated")
     assert not has_called("gemm_4bit")
+    assert has_called("tsugi_softmax_gradient") or "Trainer" not in text
 
 
 @once_as(75, 80)

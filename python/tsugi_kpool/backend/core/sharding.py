@@ -38,6 +38,11 @@ def shape_of(weight: Tensor) -> torch.Size:
     return vars(weight).get("ds_shape", weight.shape)
 
 
+def is_of_zero(part: object) -> bool:
+    """Return whether ZeRO stage 3 has numbered this module or parameter."""
+    return "ds_id" in getattr(part, "__dict__", ())
+
+
 def is_under_fsdp(module: nn.Module) -> bool:
     return bool(module.__dict__.get("_is_fsdp_managed_module"))
 
@@ -66,8 +71,7 @@ def gather_by_blocks(backbone: nn.Module) -> None:
 
     names = getattr(backbone, "_no_split_modules", None) or ()
     for block in backbone.modules():
-        is_hooked_already = "ds_id" in vars(block)
-        if type(block).__name__ in names and not (is_hooked_already or z3_leaf_module(block)):
+        if type(block).__name__ in names and not (is_of_zero(block) or z3_leaf_module(block)):
             set_z3_leaf_module(block, True)
             block.register_forward_pre_hook(_with_input_gradient, with_kwargs=True)
 
@@ -75,14 +79,14 @@ def gather_by_blocks(backbone: nn.Module) -> None:
 def is_gathered_in_parts(module: nn.Module) -> bool:
     """Return whether ZeRO hooks the parts of this layer. It expects all ranks to call those in one order."""
     own = vars(module)
-    if "ds_id" not in own or own.get("_z3_leaf") or not own["_modules"]:
+    if not is_of_zero(module) or own.get("_z3_leaf") or not own["_modules"]:
         return False
     return not (hasattr(type(module), "base_model_prefix") or isinstance(module, nn.ModuleList))
 
 
 def warn_if_gathered_in_parts(modules: list[nn.Module], calls: DecoderCalls) -> None:
     """``modules`` begin with their backbone."""
-    if "ds_id" in vars(modules[0]) and not any(vars(each).get("_z3_leaf") for each in modules):
+    if is_of_zero(modules[0]) and not any(vars(each).get("_z3_leaf") for each in modules):
         calls.warn(
             "use_backend: ZeRO stage 3 gathers each linear layer by itself, so PEFT computes this model. Create the "
             "TrainingArguments or the HfDeepSpeedConfig before you call use_backend."

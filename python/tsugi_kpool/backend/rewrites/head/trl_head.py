@@ -1,8 +1,8 @@
 """TRL's fused head on this package's kernels.
 
 TRL multiplies by the weight of ``lm_head`` itself, and without Triton for every position. Here it does so for trained
-positions only, and on the CPU with this package's kernels. This relies on private functions of TRL. If those differ,
-they are left alone with a warning, and batches are still packed.
+positions only, and with this package's kernels, which need two matmuls where TRL needs three. This relies on private
+functions of TRL. If those differ, they are left alone with a warning, and batches are still packed.
 """
 
 import functools
@@ -13,8 +13,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from ...core import sharding
 from ...core.calls import CALLS
-from ...core.plan import compute_dtype, has_cpu_kernels, is_plain
+from ...core.plan import compute_dtype, is_plain
 from ...core.refusal import Refusal
 from ...frozen import dense as frozen
 from ...frozen.stored_weight import is_stored
@@ -47,6 +48,14 @@ class _Arguments(NamedTuple):
     logit_scale: float = 1.0
     outputs: Sequence[str] = _OUTPUTS
     vocab_size: int | None = None
+
+    @classmethod
+    def of(cls, named: Inputs) -> "_Arguments":
+        return cls(**{name: named[name] for name in cls._fields if name in named})
+
+    @property
+    def changes_logits(self) -> bool:
+        return self.final_logit_softcapping is not None or self.logit_scale != 1 or self.temperature != 1
 
 
 #: The parameters of TRL 1.21 that only its own function implements.
@@ -134,6 +143,8 @@ def decline(named: Inputs) -> Refusal | None:
     is_known = is_plain(weight) or is_stored(weight)
     if not is_known or weight.requires_grad or (bias is not None and bias.requires_grad):
         return Refusal("the output layer is trained or quantized")
+    if named["hidden"].is_cuda and _Arguments.of(named).changes_logits:
+        return Refusal("the logits are scaled or capped, which TRL's kernel does faster")
     return None if len(named["targets"]) else NOT_NEEDED
 
 
@@ -145,9 +156,9 @@ def _fused_caller() -> callers.Caller | None:
 def _log_probs(rewrite: Rewrite, screen: Rewrite, theirs: Function, *args: object, **kwargs: object) -> Results:
     caller = _fused_caller()
     first = next(each for each in (*args, *kwargs.values()) if isinstance(each, Tensor))
-    is_ours = has_cpu_kernels(first) or (frozen.is_slow_in_torch(first) and not frozen.refuse_product(first))
-    is_of_zero = any(hasattr(each, "ds_id") for each in args)  # for which TRL's function takes no probe's weight
-    if caller is None or is_of_zero or not is_ours:  # on a GPU, TRL has kernels of its own
+    is_ours = loss.has_kernel(first) or (frozen.is_slow_in_torch(first) and not frozen.refuse_product(first))
+    is_of_zero = any(map(sharding.is_of_zero, args))  # for which TRL's function takes no probe's weight
+    if caller is None or is_of_zero or not is_ours:
         return theirs.apply(*args, **kwargs)
 
     count = rewrite.verify(theirs)
@@ -168,7 +179,7 @@ def _read_call(rewrite: Rewrite, theirs: Function, args: tuple[object, ...], kwa
     if isinstance(named, Refusal):
         warn_of_version(NAME, "trl", named)
         return named
-    return rewrite.decline(named) or _Arguments(**{name: named[name] for name in _Arguments._fields if name in named})
+    return rewrite.decline(named) or _Arguments.of(named)
 
 
 def _logits_function(arguments: _Arguments) -> Callable[[Tensor], Tensor]:
@@ -180,7 +191,7 @@ def _logits_function(arguments: _Arguments) -> Callable[[Tensor], Tensor]:
 
     def logits_of(rows: Tensor) -> Tensor:
         logits = frozen.head_product(rows.to(dtype), weight, bias, decoder)
-        if cap is None and scale == 1 and arguments.temperature == 1:
+        if not arguments.changes_logits:
             return logits
         logits = logits.float() * scale
         logits = logits if cap is None else cap * torch.tanh(logits / cap)
@@ -191,7 +202,7 @@ def _logits_function(arguments: _Arguments) -> Callable[[Tensor], Tensor]:
 
 def _screened(screen: Rewrite, decoder: nn.Module, theirs: Function, arguments: _Arguments) -> Results | None:
     hidden, classes = arguments.hidden, len(arguments.weight)
-    if not (set(arguments.outputs) == _OF_SFT and decoder.training and hidden.requires_grad):
+    if hidden.is_cuda or not (set(arguments.outputs) == _OF_SFT and decoder.training and hidden.requires_grad):
         return None
     head = screen.decline(len(hidden), classes) or screen.verify(_logits_function(arguments), hidden)
     if isinstance(head, Refusal):
@@ -220,7 +231,7 @@ def _by_chunks(theirs: Function, arguments: _Arguments) -> Results:
     def whole(hidden: Tensor) -> Results:
         return _by_trl(theirs, arguments._replace(hidden=hidden))
 
-    size = chunks.chunk_rows(len(arguments.weight), hidden.device)
+    size = chunks.chunk_rows(len(arguments.weight), hidden.device) * (2 if hidden.is_cuda else 1)
     log_probs, entropy, squares, mean, is_top1 = chunks.ByChunks.apply(hidden, arguments.targets, size, per_row, whole)
     others = zip(_OUTPUTS, (entropy, squares.detach(), mean.detach(), is_top1 > 0))
     return log_probs, *(value if name in arguments.outputs else None for name, value in others)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from torch import nn
 
+from ...core.sharding import is_of_zero
 from . import provenance
 
 _SCALARS = frozenset({bool, int, float, str, type(None)})
@@ -74,7 +75,7 @@ def take_survey(modules: list[nn.Module]) -> Survey:
         if classes[index] is nn.Dropout:
             settings[index] = [own["training"], own["p"]]
         elif classes[index] in with_settings:
-            values = _without_counters(own) if "ds_id" in own else own.values()
+            values = _without_counters(own) if is_of_zero(module) else own.values()
             settings[index] = [value for value in values if type(value) in _SCALARS]
             settings[index].append(provenance.adds_noise(module))
             if any(map(callable, own.values())):

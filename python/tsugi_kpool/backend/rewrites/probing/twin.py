@@ -212,9 +212,8 @@ def _shrunk(windows: Sequence[int]) -> dict[int, int]:
 def _has_bias(layer: nn.Module) -> bool:
     """With a bias, padding that a recurrent layer has set to zero still reaches the tokens after it."""
     base = layer.get_base_layer() if isinstance(layer, BaseTunerLayer) else layer
-    bias = (
-        base._parameters.get("bias") if "bias" in base._parameters else getattr(base, "bias", None)
-    )  # ZeRO gathers on access
+    parameters = base._parameters  # ZeRO would gather a parameter that is read as an attribute
+    bias = parameters["bias"] if "bias" in parameters else getattr(base, "bias", None)
     return bias is not None or any(vars(layer).get("lora_bias", {}).values())
 
 
