@@ -41,6 +41,7 @@ SUBJECTS = {
     },
     "Fine-tuning from data": {
         "sft": "finetuning.sft",
+        "examples": "finetuning.examples",
         "tasks": "finetuning.tasks",
         "documents": "finetuning.documents",
         "classifiers": "finetuning.classifiers",

@@ -18,7 +18,7 @@ from datasets import Dataset
 from peft import LoraConfig, PeftModel, get_peft_model
 from torch._C._autograd import DeviceType
 from torch.profiler import ProfilerActivity, profile
-from trl import SFTConfig, SFTTrainer  # type: ignore[attr-defined]
+from trl import SFTConfig, SFTTrainer
 
 import tsugi_kpool
 from benches.gpu import workloads

@@ -67,6 +67,24 @@ def test_the_line_keeps_its_gain_and_its_gradients(name, kind, ranks, tmp_path):
         assert differing <= {*GAINS[name][1], OTHER_COUNTS.get(name)}
 
 
+def with_adam(rank, folder, ranks, out, checkpoint=None):
+    """Each step has the same 8 rows on any number of ranks."""
+    saving = dict(output_dir=out, save_strategy="steps", save_steps=2, max_steps=4)
+    arguments = dict(optim="adamw_torch", learning_rate=0.01, per_device_train_batch_size=8 // ranks)
+    # With PEFT too, gloo aborts while accelerate gathers a full state.
+    sharding = dict(fsdp=True, fsdp_config=dict(version=2, state_dict_type="SHARDED_STATE_DICT"))
+    setup = dataclasses.replace(SETUPS["FSDP2"], arguments=sharding | saving | arguments)
+    return train(setup, folder, True, checkpoint=checkpoint).update
+
+
+@pytest.mark.exhaustive
+def test_fsdp2_resumes_on_another_number_of_ranks(tmp_path):
+    folder, first = save_model(tmp_path / "base"), tmp_path / "first"
+    whole, _ = launch(2, with_adam, folder, 2, str(first), timeout=600)
+    resumed, *_ = launch(4, with_adam, folder, 4, str(tmp_path), str(first / "checkpoint-2"), timeout=600)
+    assert error(resumed, whole) < 1e-3
+
+
 def after_the_engine(rank, folder):
     from tsugi_kpool.backend.core import sharding
 

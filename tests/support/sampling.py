@@ -36,7 +36,7 @@ TURNS = (
     """
     benchmarks/test_step_cost.py finetuning/test_encoders.py finetuning/test_gpu_memory.py finetuning/test_phases.py
     finetuning/test_problem_types.py finetuning/test_unseen.py kernels/test_driver.py kernels/test_machine_code.py
-    ops/test_integer_gemms.py project/test_import.py project/test_pure_python.py
+    ops/test_integer_gemms.py project/test_import.py project/test_pure_python.py project/test_trl_examples.py
     """.split(),
 )
 

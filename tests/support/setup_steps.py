@@ -183,13 +183,15 @@ def _trainer(kind, model, settings, callbacks):
 
 def _settings(kind, folder, **given):
     usual = dict(per_device_train_batch_size=4, max_steps=2, optim="sgd", learning_rate=0.1, max_grad_norm=0.0)
-    usual |= dict(use_cpu=True, bf16=False, save_strategy="no", logging_strategy="no", disable_tqdm=True)
+    usual |= dict(
+        output_dir=folder, use_cpu=True, bf16=False, save_strategy="no", logging_strategy="no", disable_tqdm=True
+    )
     if kind == "Trainer":
-        return transformers.TrainingArguments(folder, **usual | given)
+        return transformers.TrainingArguments(**usual | given)
 
     import trl
 
-    return trl.SFTConfig(folder, **usual | given)
+    return trl.SFTConfig(**usual | given)
 
 
 @contextlib.contextmanager
@@ -210,7 +212,7 @@ def save_model(folder, family="llama", dtype=torch.float32, **fields):
     return str(folder)
 
 
-def train(setup, model_folder, is_accelerated, kind="Trainer", dropout=0.0):
+def train(setup, model_folder, is_accelerated, kind="Trainer", dropout=0.0, checkpoint=None):
     with tempfile.TemporaryDirectory() as folder, _as_launched(), setup.context():
         settings = _settings(kind, folder, activation_checkpointing=setup.checkpointing, **setup.arguments)
         base = setup.load(model_folder)
@@ -228,7 +230,7 @@ def train(setup, model_folder, is_accelerated, kind="Trainer", dropout=0.0):
             mock.patch.object(grants, "MIN_ELEMENTS", _MIN_TOKENS * SIZES["hidden_size"]),
             mock.patch.object(loss, "_MIN_LOGITS", 0),
         ):
-            trainer.train()
+            trainer.train(checkpoint)
 
         ran = {name: each.fast_calls for name, each in report.rewrite_calls.items()} | {"LoRA": report.fast_calls}
         refused = {name: each.fallback_calls for name, each in report.rewrite_calls.items() if each.fallback_calls}
