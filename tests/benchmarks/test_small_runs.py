@@ -48,6 +48,11 @@ RUNS = [
     ),
     Run("elastic-schedules --schedules 2", "2 of 2 schedules passed"),
     Run("elastic-time --steps 20 --seeds 0 --groups '2 equal'", r"2 equal \| [+-]\d"),
+    Run(
+        "examples dpo HuggingFaceTB/SmolLM2-135M-Instruct {folder}/pairs.jsonl --steps 3 --batch 1",
+        r"\dx as fast",
+        """open(sys.argv[4], 'w').write('{"prompt": "Is it big?", "chosen": " Yes.", "rejected": " No."}\\n' * 10)""",
+    ),
     Run("export {folder} --layers 1", r"\d GB of resident memory", "bench.SHAPE['vocab_size'] = 512"),
     Run("faults --quick --only 'kill |' --json {folder}/faults.json", r"[1-9] passed, 0 failed"),
     Run("generate --rows 2 --tokens 6 --rounds 1", r"contender llama.cpp, tokens_per_second \d"),

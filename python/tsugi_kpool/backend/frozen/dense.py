@@ -323,6 +323,9 @@ def has_sparse_backward(weight: Tensor, dtype: torch.dtype, layer: nn.Module | N
 
 def head_product(x: Tensor, weight: Tensor, bias: Tensor | None, layer: nn.Module | None = None) -> Tensor:
     """Compute the logits of an output layer whose weight is frozen."""
+    if x.is_cuda:  # where cuBLAS is the fastest, and a T4 lacks the LoRA kernels
+        return F.linear(x, weight, bias)
+
     dtype = compute_dtype(x)
     if (blocks := read_gguf(weight)) is not None:
         if isinstance(blocks, Refusal) or not ops.available():
