@@ -24,7 +24,7 @@ from graph_steps import (
     one_step,
     replays,
 )
-from observed import IS_STAND_IN, calls
+from observed import calls
 from support import flash_attention
 from support.causal_models import tiny_model
 from support.chat_models import byte_tokenizer
@@ -314,7 +314,7 @@ def test_a_pool_gets_a_graph_for_each_set_of_adapters():
 @pytest.mark.sample(1)
 @pytest.mark.usefixtures("one_gpu")
 @pytest.mark.parametrize("name", ["Trainer", "SFTTrainer"])
-def test_the_bare_line_under_a_trainer(name, monkeypatch):
+def test_the_bare_line_under_a_trainer(name):
     rows = [each[each > 0].tolist() for seed in range(4) for each in chat_batch(seed, (20, 20))["input_ids"]]
     settings = dict(per_device_train_batch_size=2, gradient_accumulation_steps=2, max_steps=2, optim="sgd")
     settings |= dict(learning_rate=1.0, bf16=True, save_strategy="no", disable_tqdm=True)
@@ -326,8 +326,6 @@ def test_the_bare_line_under_a_trainer(name, monkeypatch):
         trainer_of = functools.partial(transformers.Trainer, args=transformers.TrainingArguments(**settings), **data)
     else:
         trl = pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
-        if IS_STAND_IN:  # where Triton's interpreter is slow
-            monkeypatch.setattr("trl.kernels.chunked_logprob._TRITON_AVAILABLE", False)
         trainer_of = functools.partial(trl.SFTTrainer, args=trl.SFTConfig(**settings), **data)
 
     def train(model):

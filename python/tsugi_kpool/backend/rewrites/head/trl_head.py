@@ -144,7 +144,7 @@ def decline(named: Inputs) -> Refusal | None:
     if not is_known or weight.requires_grad or (bias is not None and bias.requires_grad):
         return Refusal("the output layer is trained or quantized")
     if named["hidden"].is_cuda and _Arguments.of(named).changes_logits:
-        return Refusal("the logits are scaled or capped, which TRL's kernel does faster")
+        return Refusal("the logits are scaled or capped, which TRL's kernel does without a copy")
     return None if len(named["targets"]) else NOT_NEEDED
 
 
@@ -231,7 +231,9 @@ def _by_chunks(theirs: Function, arguments: _Arguments) -> Results:
     def whole(hidden: Tensor) -> Results:
         return _by_trl(theirs, arguments._replace(hidden=hidden))
 
-    size = chunks.chunk_rows(len(arguments.weight), hidden.device) * (2 if hidden.is_cuda else 1)
+    size = chunks.chunk_rows(len(arguments.weight), hidden.device)
+    if hidden.is_cuda:  # where the logits have no copy in float32, so more rows fit the same memory
+        size *= 2
     log_probs, entropy, squares, mean, is_top1 = chunks.ByChunks.apply(hidden, arguments.targets, size, per_row, whole)
     others = zip(_OUTPUTS, (entropy, squares.detach(), mean.detach(), is_top1 > 0))
     return log_probs, *(value if name in arguments.outputs else None for name, value in others)
