@@ -120,6 +120,8 @@ test-latest: ready
 	build/latest/bin/python -m pytest -q $(patsubst %,tests/backend/test_%.py,recipes replay trainers unknown_callers trl every_architecture)
 	build/latest/bin/python -m pip install --quiet --disable-pip-version-check --no-deps $(OLDEST_TRL)
 	build/latest/bin/python -m pytest -q tests/backend/test_recipes.py tests/backend/test_trl.py -k trl
+	build/latest/bin/python -m pip install --quiet --disable-pip-version-check --upgrade gptqmodel optimum
+	build/latest/bin/python -m pytest -q tests/backend/test_gptqmodel.py
 
 lint: setup
 	@cargo fmt --version >/dev/null && cargo clippy --version >/dev/null || \

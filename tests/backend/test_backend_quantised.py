@@ -1,7 +1,7 @@
 """Quantized base layers are called as modules, and lora_delta adds the adapters.
 
-bitsandbytes, torchao and HQQ run on the CPU. GPTQ, AWQ, AQLM and TransformerEngine need a GPU, so PEFT's real layer
-classes are tested on a mock base layer.
+bitsandbytes, torchao and HQQ run on the CPU. PEFT's layers for GPTQ, AWQ, AQLM and TransformerEngine are tested here on
+a mock base layer, and test_gptqmodel.py has the first two with their library.
 """
 
 import importlib

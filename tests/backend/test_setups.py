@@ -3,15 +3,19 @@
 import dataclasses
 import importlib.util
 import warnings
+from unittest import mock
 
 import pytest
 import torch
+from torch.distributed.tensor import DTensor
 
 from decoders import error
 from support.setup_gains import COLUMNS, GAINS
-from support.setup_steps import SETUPS, Setup, save_model, train
+from support.setup_steps import SETUPS, Setup, adapters_of, save_model, train
 from support.sync_worker import launch
+from tsugi_kpool import check_backend
 from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
+from tsugi_kpool.ops import autograd
 
 pytestmark = pytest.mark.long("starts ranks")
 needs_deepspeed = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="run `make test-deepspeed`")
@@ -22,7 +26,7 @@ OTHER_COUNTS = {"FSDP2 at load": "RMSNorm", "ZeRO-3": "TRL's head"}
 
 
 def cases():
-    for name in GAINS:
+    for name in SETUPS:
         of_zero = [pytest.mark.exhaustive, needs_deepspeed] * name.startswith("ZeRO")
         for kind in ("Trainer", "SFTTrainer"):
             yield pytest.param(name, kind, SETUPS[name].ranks, marks=of_zero)
@@ -65,6 +69,36 @@ def test_the_line_keeps_its_gain_and_its_gradients(name, kind, ranks, tmp_path):
 
         differing = {each for each in alone.ran if ours.ran.get(each) != alone.ran[each]}
         assert differing <= {*GAINS[name][1], OTHER_COUNTS.get(name)}
+
+
+def too_large_in_rank_1(op, *args, **options):
+    is_faulty = torch.distributed.get_rank() == 1 and getattr(op, "name", str)().startswith("tsugi::_lora_backward")
+    return op(1.5 * args[0], *args[1:], **options) if is_faulty else op(*args, **options)
+
+
+def checked(rank, name, folder):
+    def check(trainer):
+        with torch.no_grad():  # as in a new adapter
+            for path, parameter in trainer.model.named_parameters():
+                if "lora_B" in path:
+                    parameter.zero_()
+        before = adapters_of(trainer.model)
+        right = check_backend(trainer)
+        with mock.patch.object(autograd, "interceptors", [too_large_in_rank_1]):
+            wrong = check_backend(trainer)
+
+        assert torch.equal(adapters_of(trainer.model), before)
+        assert all(isinstance(each, DTensor) for each in trainer.model.parameters() if not each.requires_grad)
+        return right.agrees and right.is_conclusive, wrong.agrees, right.loss
+
+    return train(SETUPS[name], folder, True, dropout=0.1, then=check)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("name", "ranks"), [("FSDP2", 2), ("FSDP2 with QLoRA", 2), ("FSDP2 at load", 4)])
+def test_check_backend_leaves_a_model_sharded_and_finds_a_fault_of_one_rank(name, ranks, tmp_path):
+    results = launch(ranks, checked, name, save_model(tmp_path), timeout=600)
+    assert results == [(True, False, results[0][2])] * ranks
 
 
 def with_adam(rank, folder, ranks, out, checkpoint=None):

@@ -1,4 +1,4 @@
-"""What the bare line gives in each setup. tests/backend/test_setups.py checks this, and the manual shows it."""
+"""What the bare line gives in each setup. test_setups.py and test_gptqmodel.py check this, and the manual shows it."""
 
 #: Each column, and the count in a report that stands for it.
 COLUMNS = {
@@ -14,6 +14,7 @@ GAINS = {
     "FlashAttention": ('`attn_implementation="flash_attention_2"`', ()),
     "torch_compile": ("`torch_compile=True`", ()),
     "FP8": ("FP8 layers", ("grouped projections", "int8 forward pass")),
+    "GPTQModel": ("GPTQ and AWQ", ("grouped projections", "int8 forward pass")),
     "FSDP2": ("FSDP2 through `TrainingArguments`", ()),
     "FSDP2 with QLoRA": ("the same in NF4", ()),
     "FSDP2 at load": ("FSDP2 through `from_pretrained`", ()),

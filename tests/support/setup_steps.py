@@ -148,7 +148,7 @@ class _Collectives(transformers.TrainerCallback):
         return sum(group._get_sequence_number_for_group() for group in dist.distributed_c10d._world.pg_map)
 
 
-def _adapters(model):
+def adapters_of(model):
     def whole(weight):
         if hasattr(weight, "ds_id"):
             from deepspeed.utils import safe_get_full_fp32_param
@@ -212,13 +212,14 @@ def save_model(folder, family="llama", dtype=torch.float32, **fields):
     return str(folder)
 
 
-def train(setup, model_folder, is_accelerated, kind="Trainer", dropout=0.0, checkpoint=None):
+def train(setup, model_folder, is_accelerated, kind="Trainer", dropout=0.0, checkpoint=None, then=None):
+    """``then`` gets the trainer after its steps, and its result is returned in place of the outcome."""
     with tempfile.TemporaryDirectory() as folder, _as_launched(), setup.context():
         settings = _settings(kind, folder, activation_checkpointing=setup.checkpointing, **setup.arguments)
         base = setup.load(model_folder)
 
         torch.manual_seed(0)
-        lora = dict(r=8, lora_dropout=dropout, target_modules="all-linear", init_lora_weights=False)
+        lora = dict(r=8, lora_dropout=dropout, target_modules=".*_proj", init_lora_weights=False)
         model = peft.get_peft_model(base, peft.LoraConfig(**lora, task_type="CAUSAL_LM"))
         before = torch.cat([each.detach().flatten() for each in model.parameters() if each.requires_grad])
 
@@ -231,8 +232,10 @@ def train(setup, model_folder, is_accelerated, kind="Trainer", dropout=0.0, chec
             mock.patch.object(loss, "_MIN_LOGITS", 0),
         ):
             trainer.train(checkpoint)
+            if then:
+                return then(trainer)
 
         ran = {name: each.fast_calls for name, each in report.rewrite_calls.items()} | {"LoRA": report.fast_calls}
         refused = {name: each.fallback_calls for name, each in report.rewrite_calls.items() if each.fallback_calls}
         refused |= {"LoRA": report.fallback_calls} if report.fallback_calls else {}
-        return Outcome(_adapters(model) - before, ran, refused, collectives.count, [*report.precisions])
+        return Outcome(adapters_of(model) - before, ran, refused, collectives.count, [*report.precisions])

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from peft.tuners.lora import LoraLayer
 from torch import Tensor, nn
 
+from ..core.sharding import is_of_zero
 from ..frozen.prepacking import is_prepacked
 from ..injection import options_of
 from ..rewrites.base.callers import has_labels
@@ -18,6 +19,7 @@ from ..rewrites.head import trl_head
 from ..swap import use_backend
 from . import setups
 from .comparisons import compare
+from .ranks import Ranks
 from .result import TRAINERS_STEP, BackendCheck, Comparison
 from .steps import LossFunction, Runner, own_loss
 from .trainers import is_trainer, step_of
@@ -45,6 +47,7 @@ def check_backend(
 
     The model's backend, parameters, gradients, buffers and modes, and the state of the random generators, stay as they
     were. Call it before wrapping the model in DDP or passing it to ``attach``, whose hooks would see these passes.
+    If FSDP2 has sharded the model, call it on all ranks, each with its own batch. The frozen weights stay sharded.
 
     Args:
         model: A module with trainable PEFT LoRA layers. Or a ``Trainer``, such as one of TRL: then the step is its
@@ -58,7 +61,8 @@ def check_backend(
 
     Raises:
         TypeError: If an argument has the wrong type, or ``loss`` does not return one value.
-        ValueError: If the model has no LoRA layer, or the loss has no finite gradient.
+        ValueError: If the model has no LoRA layer, if ZeRO stage 3 has partitioned it, or if the loss has no finite
+            gradient.
 
     Examples:
         >>> batch = tokenizer(texts, return_tensors="pt", padding=True)
@@ -79,7 +83,10 @@ def check_backend(
         )
     if not any(isinstance(module, LoraLayer) for module in model.modules()):
         raise ValueError(f"check_backend: model is a {type(model).__name__} without LoRA layers")
+    if any(map(is_of_zero, model.parameters())):
+        raise ValueError("check_backend: ZeRO stage 3 has partitioned model; check it in a run without that stage")
 
+    Ranks(model).reshard()
     options = options_of(model)
     accelerate = functools.partial(
         use_backend,

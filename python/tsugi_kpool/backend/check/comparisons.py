@@ -96,7 +96,7 @@ def _plain_steps(runner: Runner, accelerate: Accelerate) -> _Plain:
     audit = Audit()
     with accelerate(), audit.watching():
         ours = audited = dense = runner.step()
-    if audit.has_approximated:
+    if runner.ranks.any(audit.has_approximated):
         with accelerate():
             ours = runner.step()
         with accelerate(int8="off"):

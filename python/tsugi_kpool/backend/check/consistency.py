@@ -11,6 +11,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import set_checkpoint_early_stop
 
 from ..core.plan import CHECKPOINT
+from ..core.sharding import whole
 from .setups import with_values
 from .steps import Gradients, Runner, Step, norm, subtract
 
@@ -96,7 +97,7 @@ def _unexplained_change(runner: Runner, step: Step, direction: Gradients, distan
     for sign in (1, -1):
         values, predicted = {}, 0.0
         for name, parameter in runner.trained.items():
-            start = parameter.detach()
+            start = whole(parameter).detach()
             values[parameter] = (start + sign * distance * direction[name]).to(start.dtype)
             # A 16-bit parameter moves only by what its rounding leaves.
             predicted += float(((values[parameter] - start) * step.gradients[name]).sum())

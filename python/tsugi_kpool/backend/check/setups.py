@@ -12,8 +12,10 @@ from peft.tuners.lora import LoraLayer, LoraModel
 from torch import Tensor, nn
 
 from ..core.plan import is_linear
+from ..core.sharding import whole
 from ..frozen.quantized import HALF
 from ..rewrites.probing.probe import noise
+from .ranks import is_shard, write_shard
 from .steps import autocast_dtypes, devices_of, generator_states, set_generator_states
 
 #: The rounding that ``torch.set_float32_matmul_precision`` allows: that of TF32 and of bfloat16.
@@ -58,15 +60,16 @@ def training(model: nn.Module) -> Iterator[None]:
 
 @contextlib.contextmanager
 def with_values(values: Mapping[nn.Parameter, Tensor]) -> Iterator[None]:
-    """Give parameters other values. Their own memory is not written."""
-    before = {parameter: parameter.data for parameter in values}
-    try:
+    """Give parameters other values. Their own memory is not written, unless they are sharded."""
+    with contextlib.ExitStack() as undo:
         for parameter, value in values.items():
-            parameter.data = value.to(parameter)
+            if is_shard(parameter):
+                undo.callback(write_shard, parameter, whole(parameter).clone())
+                write_shard(parameter, value)
+            else:
+                undo.callback(setattr, parameter, "data", parameter.data)
+                parameter.data = value.to(parameter)
         yield
-    finally:
-        for parameter, value in before.items():
-            parameter.data = value
 
 
 def with_nonzero_adapters(model: nn.Module) -> contextlib.AbstractContextManager[None]:
@@ -75,7 +78,8 @@ def with_nonzero_adapters(model: nn.Module) -> contextlib.AbstractContextManager
     for layer in (module for module in model.modules() if isinstance(module, LoraLayer)):
         factors = [(name, getattr(each, "weight", each)) for name, each in layer.lora_B.items()]
         for name, factor in (*factors, *layer.lora_embedding_A.items()):
-            if type(factor) is nn.Parameter and factor.requires_grad and not factor.any():
+            is_usual = type(factor) is nn.Parameter or is_shard(factor)
+            if is_usual and factor.requires_grad and not whole(factor).any():
                 size = _ADAPTER_GAIN / (abs(float(layer.scaling[name])) or 1) / layer.r[name] ** 0.5
                 values[factor] = size * noise(*factor.shape, seed=len(values))
     return with_values(values)

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ..rewrites.probing.probe import noise
+from .ranks import Ranks
 
 Batch = Mapping[str, object] | Tensor
 #: Takes the model and the batch.
@@ -41,11 +42,14 @@ class Runner:
         self.model, self._batch, self._loss = model, batch, loss
         self.trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
         self.devices = devices_of(model)
+        self.ranks = Ranks(model)
 
     def loss(self, seed: int = 0) -> float:
         self._seed(seed)
         with torch.no_grad():
-            return self._forward().item()
+            loss = self._forward()
+        self.ranks.reshard()
+        return self.ranks.mean(loss.item())
 
     def step(self, seed: int = 0) -> Step:
         """Run a forward and a backward pass. Like ``GradScaler``, scale the loss so that float16 does not underflow."""
@@ -76,12 +80,10 @@ class Runner:
             loss.backward(torch.full_like(loss, scale))
         seconds = self._time() - start
 
-        gradients = {
-            name: torch.zeros_like(each).float() if each.grad is None else each.grad.float() / scale
-            for name, each in self.trained.items()
-        }
-        resolution = max(torch.finfo(loss.dtype).eps * abs(loss.item()), torch.finfo(torch.float32).eps)
-        return Step(loss.item(), resolution, gradients, seconds, b"" if after == before else after, seed)
+        gradients = {name: self.ranks.gradient_of(each) / scale for name, each in self.trained.items()}
+        mean = self.ranks.mean(loss.item())
+        resolution = max(torch.finfo(loss.dtype).eps * abs(mean), torch.finfo(torch.float32).eps)
+        return Step(mean, resolution, gradients, seconds, b"" if after == before else after, seed)
 
     def _forward(self) -> Tensor:
         torch.clear_autocast_cache()  # whose casts know neither of changed weights nor of grad mode

@@ -50,7 +50,7 @@ def _checkpointing(trainer: Trainer) -> Iterator[None]:
     """``Trainer`` turns it on only in ``train()``."""
     model, args = trainer.model, vars(trainer.args)
     name = next((name for name in ("activation_checkpointing", "gradient_checkpointing") if args.get(name)), None)
-    if name is None or getattr(model, "is_gradient_checkpointing", True):
+    if name is None or getattr(model, f"is_{name}", True):
         yield
         return
 
