@@ -187,8 +187,10 @@ fn for_older_drivers(ptx: &str) -> String {
 fn kernels(sources: &[PathBuf]) {
     let (out, tools) = (out_dir(), Tools::find());
     let folders = |of: PathBuf| std::fs::read_dir(of).into_iter().flatten().flatten();
-    let others: Vec<PathBuf> = folders(out.join("../../../.."))
-        .flat_map(|profile| folders(profile.path().join("build")))
+    // OUT_DIR is TARGET/PROFILE/build/PACKAGE/HASH/out.
+    let builds = Path::new("build").join(env!("CARGO_PKG_NAME"));
+    let others: Vec<PathBuf> = folders(out.join("../../../../.."))
+        .flat_map(|profile| folders(profile.path().join(&builds)))
         .map(|build| build.path().join("out"))
         .collect();
     let mut devices = ARCHITECTURES.map(String::from).to_vec();
