@@ -37,11 +37,11 @@ def test_sample_depends_only_on_the_name_and_the_seed(monkeypatch):
     assert sampling.sample(range(100), 5, "name") == list(range(100))
 
 
-def test_each_file_with_a_turn_runs_with_one_of_three_seeds():
-    waiting = [sampling.files_that_wait(seed) for seed in ("7", "8", "9")]
+def test_each_file_with_a_turn_runs_with_one_of_several_seeds_in_a_row():
+    waiting = [sampling.files_that_wait(str(7 + turn)) for turn in range(sampling.TURNS)]
     files = set.union(*waiting)
-    assert len(files) == sum(map(len, sampling.TURNS)) and all(file.is_file() for file in files)
-    assert {sum(file in each for each in waiting) for file in files} == {2}
+    assert {sum(file in each for each in waiting) for file in files} == {sampling.TURNS - 1}
+    assert sampling.TESTS / "cli/test_train.py" in files and sampling.TESTS / "backend/test_trl.py" not in files
     assert not sampling.files_that_wait(None)
 
 

@@ -4,7 +4,7 @@
 ``@pytest.mark.sample(n)`` keeps ``n`` cases, with as many different values and pairs as possible.
 ``@pytest.mark.sample(n, of="subject")`` keeps ``n`` cases among all tests that name this subject.
 ``@pytest.mark.exhaustive`` leaves out a test or a case whose subject a cheaper test covers.
-The long tests of the files in ``TURNS`` run with every third seed, and always if no seed is given.
+With a seed, the long tests of most files take turns, so that each file runs with one of ``TURNS`` seeds in a row.
 
 The choice depends only on the test's name and on TSUGI_TEST_SEED, so all of pytest-xdist's workers agree.
 """
@@ -20,25 +20,9 @@ from pathlib import Path
 EXHAUSTIVE = os.environ.get("TSUGI_TEST_ALL") == "1"
 SEED = os.environ.get("TSUGI_TEST_SEED", "0")
 TESTS = Path(__file__).parents[1]
-#: Each turn takes about as long. The sweeps of gradients and the readers of stored data are in none.
-TURNS = (
-    """
-    benchmarks/test_benches.py benchmarks/test_classifier_benchmark.py benchmarks/test_compiled.py cli/test_how_to.py
-    finetuning/test_changed_base.py finetuning/test_gguf_engines.py finetuning/test_gguf_harmony.py
-    finetuning/test_gguf_published.py finetuning/test_inheritance.py finetuning/test_llama_cpp.py
-    """.split(),
-    """
-    cli/test_demo.py cli/test_verify.py finetuning/test_failures.py pool/test_pool_stragglers.py
-    project/test_docs_on_ranks.py project/test_versions.py sync/test_bucket.py sync/test_coordinator_command.py
-    sync/test_elastic_processes.py sync/test_experiment.py sync/test_standby.py sync/test_stragglers.py
-    sync/test_stragglers_trainer.py
-    """.split(),
-    """
-    benchmarks/test_step_cost.py finetuning/test_encoders.py finetuning/test_gpu_memory.py finetuning/test_phases.py
-    finetuning/test_problem_types.py finetuning/test_unseen.py kernels/test_driver.py kernels/test_machine_code.py
-    ops/test_integer_gemms.py project/test_import.py project/test_pure_python.py project/test_trl_examples.py
-    """.split(),
-)
+TURNS = 5
+#: These run with every seed: the comparisons of gradients, and the readers of stored data.
+WITHOUT_TURNS = ("backend/", "gpu/", "project/test_released")
 
 
 def choose(cases, name, count=None):
@@ -74,7 +58,9 @@ def files_that_wait(seed):
     """Return the files whose long tests do not have their turn with this seed."""
     if seed is None:
         return set()
-    return {TESTS / file for turn, files in enumerate(TURNS) if turn != int(seed) % len(TURNS) for file in files}
+    names = sorted(file.relative_to(TESTS).as_posix() for file in TESTS.rglob("test_*.py"))
+    in_turn = (name for name in names if not name.startswith(WITHOUT_TURNS))
+    return {TESTS / name for index, name in enumerate(in_turn) if index % TURNS != int(seed) % TURNS}
 
 
 def omitted(items):
