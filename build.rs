@@ -74,6 +74,10 @@ const ARCHITECTURES: [&str; 2] = ["80", "90"];
 /// The kernels that need no tensor cores are also compiled for this architecture, a T4's.
 const OLDEST: &str = "75";
 
+/// A file that includes this header is compiled only for this architecture. Its PTX would not run on any other.
+const HOPPER_HEADER: &str = "#include \"hopper.cuh\"";
+const HOPPER: &str = "90a";
+
 /// Lists extra architectures to assemble for, e.g. "100 120" for the wheel. On any other GPU, the driver JIT-compiles the PTX
 /// on first use.
 const DEVICES: &str = "TSUGI_CUDA_DEVICES";
@@ -125,19 +129,19 @@ impl Tools {
         // CUDA 12 drivers cannot decompress the other modes.
         pack.args(["--64", "--compress-mode=speed", "--create"])
             .arg(fatbin);
-        let usual = ARCHITECTURES[0];
-        let oldest = ptx_architectures(file).contains(&OLDEST);
-        let oldest = oldest.then_some((OLDEST, OLDEST));
-        let others = devices.iter().map(|device| (device.as_str(), usual));
         let mut log = String::new();
-        for (device, architecture) in oldest.into_iter().chain(others) {
+        for (device, architecture) in targets(file, devices) {
             let code = folder.join(format!("{device}.cubin"));
             let mut command = Command::new(&self.ptxas);
             command.args(["-v", &format!("-arch=sm_{device}")]);
             log += &output(command.arg(ptx(architecture)).arg("-o").arg(&code));
             pack.arg(image("elf", device, &code));
         }
-        output(pack.arg(image("ptx", usual, &ptx(usual))));
+        let usual = ARCHITECTURES[0];
+        if ptx_architectures(file).contains(&usual) {
+            pack.arg(image("ptx", usual, &ptx(usual)));
+        }
+        output(&mut pack);
         std::fs::remove_dir_all(&folder).expect("OUT_DIR is writable");
         log
     }
@@ -158,11 +162,26 @@ impl Tools {
 /// Returns the architectures for which a file of `kernels/` is compiled to PTX.
 fn ptx_architectures(file: &Path) -> &'static [&'static str] {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    if name.starts_with("lora_") || name == "int8_matmul.cu" {
+    if text(file).contains(HOPPER_HEADER) {
+        &[HOPPER]
+    } else if name.starts_with("lora_") || name == "int8_matmul.cu" {
         &[ARCHITECTURES[0]]
     } else {
         &[OLDEST, ARCHITECTURES[0]]
     }
+}
+
+/// Returns each device for which a file is assembled, with the architecture of the PTX for it.
+fn targets<'a>(file: &Path, devices: &'a [String]) -> Vec<(&'a str, &'static str)> {
+    let mut targets = Vec::new();
+    for &architecture in ptx_architectures(file) {
+        if architecture == ARCHITECTURES[0] {
+            targets.extend(devices.iter().map(|device| (device.as_str(), architecture)));
+        } else {
+            targets.push((architecture, architecture));
+        }
+    }
+    targets
 }
 
 /// Formats a fatbinary `--image3` argument.
@@ -253,7 +272,7 @@ fn kernels(sources: &[PathBuf]) {
             name.with_extension("fatbin"),
             Vec::from_iter(kernels)
         );
-        for architecture in ptx_architectures(file) {
+        for architecture in ptx_architectures(file).iter().filter(|&&a| a != HOPPER) {
             let path = name.with_extension(format!("{architecture}.ptx"));
             let _ = writeln!(ptx, "    ({architecture}, include_str!({path:?})),");
         }

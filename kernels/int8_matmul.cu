@@ -24,10 +24,6 @@ static_assert(sizeof(Int8MatmulParams) == 216, "must match src/cuda/");
 // Returns the offset of 16 bytes in a tile. The swizzle puts one chunk of 8 consecutive rows into all 32 banks.
 TSUGI_DEVICE int chunk_at(int row, int chunk) { return row * INT8_STEP + (chunk ^ (row >> 1 & 3)) * 16; }
 
-// Returns the row of W that lies in this row of its tile. A lane has 2 columns in each of 4 neighboring fragments, and
-// this order makes them 8 consecutive ones, which it stores at once.
-TSUGI_DEVICE int row_of_weight(int row) { return (row & ~30) | (row & 6) << 2 | (row & 24) >> 2; }
-
 // Copies one thread's chunks of a tile. A row beyond the matrix repeats its last one, and its sums are not stored.
 template <int ROWS, int THREADS>
 struct TileCopier {
@@ -76,26 +72,6 @@ struct Fragments {
   }
 };
 
-// Two registers of a fragment in 16 bits.
-struct FourValues {
-  uint32_t low, high;
-};
-
-// Reads 4 values of an adapter, which has the dtype T or float32.
-template <class T, class Stored>
-TSUGI_DEVICE FourValues load_four(const Stored* at, float factor) {
-  float v[4];
-  if constexpr (sizeof(Stored) == 4) {
-    const uint4 four = load_16(at);
-    v[0] = bits_float(four.x), v[1] = bits_float(four.y), v[2] = bits_float(four.z), v[3] = bits_float(four.w);
-  } else {
-    const uint64_t four = *reinterpret_cast<const uint64_t*>(at);
-#pragma unroll
-    for (int i = 0; i < 4; ++i) v[i] = widen(Stored{static_cast<uint16_t>(four >> 16 * i)});
-  }
-  return {pack_two(T{}, v[0] * factor, v[1] * factor), pack_two(T{}, v[2] * factor, v[3] * factor)};
-}
-
 // A warp's 64 x 64 values of the result, in the fragments of the tensor cores. A lane has 8 columns in each half of
 // them, and one row in each of their 8 parts.
 struct WarpResult {
@@ -127,24 +103,22 @@ struct WarpResult {
     }
   }
 
-  // A sum over the rank may have any order, so a lane takes 4 consecutive ranks of each 16, from both factors.
-  template <class T, class Stored>
+  template <class T>
   TSUGI_DEVICE void add_adapter() {
-    const int lane = threadIdx.x % 32, rank = output.rank;
 #pragma unroll 1
-    for (int step = 0; step < rank; step += 16) {
-      const int own = step + lane % 4 * 4, within = smaller(own, rank - 4);
-      const float scaling = own < rank ? output.scaling : 0.0f;
-      const Stored* h = static_cast<const Stored*>(output.h) + within;
-      const Stored* b = static_cast<const Stored*>(output.b) + within;
-
+    for (int step = 0; step < output.rank; step += 16) {
+      uint4 stored[8];
       FourValues of_h[8], of_b[8];
 #pragma unroll
-      for (int i = 0; i < 8; ++i) {
-        const int column = first_column - output.first + row_of_weight(8 * i + lane / 4);
-        of_h[i] = load_four<T>(h + static_cast<size_t>(row_to_read(i)) * rank, 1.0f);
-        of_b[i] = load_four<T>(b + static_cast<size_t>(column) * rank, scaling);
-      }
+      for (int i = 0; i < 8; ++i) stored[i] = output.load_ranks(output.h, anew(row_to_read(i)), step);
+#pragma unroll
+      for (int i = 0; i < 8; ++i) of_h[i] = output.rounded<T>(stored[i], 1.0f);
+
+      const int column = anew(first_column - output.first + row_of_weight(threadIdx.x % 32 / 4));
+#pragma unroll
+      for (int i = 0; i < 8; ++i) stored[i] = output.load_ranks(output.b, column + row_of_weight(8 * i), step);
+#pragma unroll
+      for (int i = 0; i < 8; ++i) of_b[i] = output.rounded<T>(stored[i], output.scaling_at(step));
 
 #pragma unroll
       for (int i = 0; i < 4; ++i) {
@@ -186,11 +160,7 @@ TSUGI_DEVICE void write_sums(const Int8Result& result, int first_row, int first_
   if (first_column >= result.columns) return;
   WarpResult own{result, result.output_of(first_column), first_row, first_column, {}};
   own.scale(sums);
-  if (own.output.has_float32_adapter) {
-    own.add_adapter<T, float>();
-  } else {
-    own.add_adapter<T, T>();
-  }
+  own.add_adapter<T>();
   own.store<T>();
 }
 

@@ -1,4 +1,4 @@
-// Tensor core, copy and conversion instructions. This is the only file with inline PTX; each has a host emulation.
+// Tensor core, copy and conversion instructions. Each has a host emulation. Only hopper.cuh has other inline PTX.
 //
 // Fragment layouts are those of the PTX manual. With g = lane / 4 and t = lane % 4:
 //   m16n8k16, 16-bit: a[0] = A[g][2t,2t+1]  a[1] = A[g+8][2t,2t+1]  a[2] = A[g][2t+8,2t+9]  a[3] = A[g+8][2t+8,2t+9]

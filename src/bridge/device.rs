@@ -87,6 +87,15 @@ impl cuda::Machine for OnDevice<'_> {
         Ok(address.cast())
     }
 
+    #[cfg(feature = "cuda")]
+    fn tensor_map(
+        &self,
+        op: &'static str,
+        tiled: &cuda::params::Tiled<'_>,
+    ) -> Result<cuda::params::TensorMap> {
+        cuda::driver::tensor_map(op, self.index, tiled)
+    }
+
     fn processors(&self) -> usize {
         self.processors.0
     }

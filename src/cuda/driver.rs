@@ -4,6 +4,7 @@
 //! a GPU or driver. PyTorch owns the contexts, streams and memory; this module only borrows them.
 
 use super::Launch;
+use super::params::{TensorMap, Tiled};
 use crate::error::{Error, Result};
 use cudarc::driver::sys;
 use std::cell::Cell;
@@ -259,7 +260,7 @@ impl Ready {
                 function,
             )
         })?;
-        // Dynamic shared memory above 48 KB requires this opt-in; all kernels stay below 99 KB.
+        // Dynamic shared memory above 48 KB requires this opt-in. All kernels but those for sm_90 stay below 99 KB.
         let largest = attribute(
             op,
             self.device,
@@ -368,6 +369,38 @@ pub fn processors(op: &'static str, device: i32) -> Result<(usize, usize)> {
     let ready = ready(op, device)?;
     let processors = PLANNED.get().map_or(ready.processors, NonZero::get);
     Ok((processors, ready.shared_memory))
+}
+
+/// Encodes a tensor whose boxes arrive in shared memory as swizzled rows of 128 bytes.
+pub fn tensor_map(op: &'static str, device: i32, tiled: &Tiled<'_>) -> Result<TensorMap> {
+    let rank = tiled.sizes.len();
+    let every_element = [1; 5];
+    let lengths = [tiled.strides.len() + 1, tiled.box_sizes.len()];
+    if lengths != [rank; 2] || rank > every_element.len() {
+        let what = format!("a tensor map of {rank} dimensions has {lengths:?} strides and sizes");
+        return Err(Error::Internal { op, what });
+    }
+
+    let _current = Current::of(op, ready(op, device)?.context)?;
+    let mut map = TensorMap([0; 16]);
+    // SAFETY: the driver reads as many values as the rank says, and writes 128 aligned bytes. It does not read `data`.
+    checked(op, "cuTensorMapEncodeTiled", unsafe {
+        sys::cuTensorMapEncodeTiled(
+            (&raw mut map).cast(),
+            sys::CUtensorMapDataType::CU_TENSOR_MAP_DATA_TYPE_UINT8,
+            rank as u32,
+            tiled.data.cast_mut(),
+            tiled.sizes.as_ptr(),
+            tiled.strides.as_ptr(),
+            tiled.box_sizes.as_ptr(),
+            every_element.as_ptr(),
+            sys::CUtensorMapInterleave::CU_TENSOR_MAP_INTERLEAVE_NONE,
+            sys::CUtensorMapSwizzle::CU_TENSOR_MAP_SWIZZLE_128B,
+            sys::CUtensorMapL2promotion::CU_TENSOR_MAP_L2_PROMOTION_L2_128B,
+            sys::CUtensorMapFloatOOBfill::CU_TENSOR_MAP_FLOAT_OOB_FILL_NONE,
+        )
+    })?;
+    Ok(map)
 }
 
 /// Launches asynchronously on `stream`, a CUstream of the device's primary context.

@@ -3,9 +3,12 @@
 //! The kernels handle no partial vector, so every tensor is contiguous and aligned, and a depth is a multiple of 64.
 
 use super::decode_blocks::{BlockFormat, Format};
+use super::params::{TensorMap, Tiled};
 use super::tile::{
-    DECODE_TABLE, INT8_OUTPUTS, INT8_ROTATED, INT8_ROW_ROUNDS, INT8_ROW_THREADS,
-    INT8_SCALE_THREADS, INT8_STAGES, INT8_STEP, INT8_STRIP, INT8_STRIP_PITCH, INT8_TILE_ROWS,
+    DECODE_TABLE, HOPPER_CLUSTER, HOPPER_COLUMNS, HOPPER_EPILOGUE, HOPPER_ROWS, HOPPER_STAGE,
+    HOPPER_STAGES, HOPPER_STEP, HOPPER_THREADS, INT8_OUTPUTS, INT8_ROTATED, INT8_ROW_ROUNDS,
+    INT8_ROW_THREADS, INT8_SCALE_THREADS, INT8_STAGES, INT8_STEP, INT8_STRIP, INT8_STRIP_PITCH,
+    INT8_TILE_ROWS,
 };
 use super::{Machine, launch, name};
 use crate::error::Result;
@@ -22,6 +25,8 @@ pub const SCALE: &str = "_int8_scale_";
 
 /// The columns of the result that a block of the matmul may compute.
 pub const TILES: [usize; 2] = [128, 256];
+/// In place of a tile, this selects the kernel for sm_90.
+pub const HOPPER: i64 = 90;
 /// A block keeps a row of this length in its registers. Sums of so many products also fit into int32.
 const LONGEST: usize = 8 * INT8_ROW_ROUNDS * INT8_ROW_THREADS;
 /// The scales of bitsandbytes that share a scale of their own, and the entries of their table.
@@ -33,7 +38,7 @@ pub fn kernel_names() -> Vec<String> {
         names.extend(["rows", "columns"].map(|lines| format!("tsugi_int8_{lines}_{stored}")));
     }
     for dtype in ["bf16", "f16"] {
-        names.extend(["gated", "scale"].map(|stem| format!("tsugi_int8_{stem}_{dtype}")));
+        names.extend(["gated", "scale", "hopper"].map(|stem| format!("tsugi_int8_{stem}_{dtype}")));
         names.extend(TILES.map(|tile| format!("tsugi_int8_matmul_{dtype}_n{tile}")));
     }
     names
@@ -466,7 +471,7 @@ impl Adapters<'_> {
     }
 }
 
-/// Multiplies two operands. `tile` is one of [`TILES`].
+/// Multiplies two operands. `tile` is one of [`TILES`], or [`HOPPER`].
 pub fn matmul(
     machine: &dyn Machine,
     target: &Target<'_>,
@@ -479,9 +484,6 @@ pub fn matmul(
     let (rows, columns) = (result.rows as usize, result.columns as usize);
     adapters.describe(check, dtype, rows, &mut result.outputs[..target.out.len()])?;
     let (_, depth) = check.operand("x", x)?;
-    let Some(tile) = TILES.into_iter().find(|known| *known as i64 == tile) else {
-        refuse!(MATMUL, "tile is {tile}; it must be one of {TILES:?}");
-    };
     let params = MatmulParams {
         result,
         x: check.vectors("x", x, DType::U8, rows * depth)?,
@@ -489,11 +491,72 @@ pub fn matmul(
         depth: depth as i32,
     };
 
+    if tile == HOPPER {
+        // SAFETY: the addresses are those of checked tensors.
+        return unsafe { by_warpgroups(machine, params, dtype) };
+    }
+    let Some(tile) = TILES.into_iter().find(|known| *known as i64 == tile) else {
+        refuse!(
+            MATMUL,
+            "tile is {tile}; it must be one of {TILES:?}, or {HOPPER}"
+        );
+    };
+
     let kernel = format!("tsugi_int8_matmul_{}_n{tile}", name(MATMUL, dtype)?);
     let grid = [rows.div_ceil(INT8_TILE_ROWS) * columns.div_ceil(tile), 1, 1];
     let shared = INT8_STAGES * (INT8_TILE_ROWS + tile) * INT8_STEP;
     // SAFETY: the kernel takes MatmulParams, whose addresses are those of checked tensors.
     unsafe { launch(machine, MATMUL, &kernel, grid, tile, shared, &params) }
+}
+
+/// Launches the kernel of `kernels/int8_hopper.cu`.
+///
+/// # Safety
+/// The addresses have the sizes that the parameters state.
+unsafe fn by_warpgroups(machine: &dyn Machine, given: MatmulParams, dtype: DType) -> Result<()> {
+    let MatmulParams { result, x, w, .. } = given;
+    let [rows, columns, depth] = [result.rows, result.columns, given.depth].map(|size| size as u64);
+    if rows == 0 {
+        return Ok(());
+    }
+
+    let x = Tiled {
+        data: x,
+        sizes: &[depth, rows],
+        strides: &[depth],
+        box_sizes: &[HOPPER_STEP as u32, HOPPER_ROWS as u32],
+    };
+    // The middle dimensions are the bits of a row within 32, which `row_of_weight` exchanges.
+    let groups = HOPPER_COLUMNS / HOPPER_CLUSTER / 32;
+    let w = Tiled {
+        data: w,
+        sizes: &[depth, 2, 4, 4, columns / 32],
+        strides: &[1, 8, 2, 32].map(|rows| rows * depth),
+        box_sizes: &[HOPPER_STEP as u32, 2, 4, 4, groups as u32],
+    };
+    let params = HopperParams {
+        x: machine.tensor_map(MATMUL, &x)?,
+        w: machine.tensor_map(MATMUL, &w)?,
+        result,
+        depth: given.depth,
+    };
+
+    let kernel = format!("tsugi_int8_hopper_{}", name(MATMUL, dtype)?);
+    let clusters = (machine.processors() / HOPPER_CLUSTER).max(1);
+    let grid = [clusters * HOPPER_CLUSTER, 1, 1];
+    let shared = HOPPER_STAGES * (HOPPER_STAGE + 2 * size_of::<u64>()) + HOPPER_EPILOGUE;
+    // SAFETY: the kernel takes HopperParams, and the caller guarantees their addresses.
+    unsafe {
+        launch(
+            machine,
+            MATMUL,
+            &kernel,
+            grid,
+            HOPPER_THREADS,
+            shared,
+            &params,
+        )
+    }
 }
 
 /// Writes a product whose int32 sums another library has computed.
@@ -611,6 +674,15 @@ struct MatmulParams {
     depth: i32,
 }
 
+/// Mirrors the struct in `kernels/int8_hopper.cu`.
+#[repr(C)]
+struct HopperParams {
+    x: TensorMap,
+    w: TensorMap,
+    result: ResultParams,
+    depth: i32,
+}
+
 /// Mirrors the struct in `kernels/int8_scale.cu`.
 #[repr(C)]
 struct ScaleParams {
@@ -621,3 +693,4 @@ struct ScaleParams {
 const _: () = assert!(size_of::<OperandParams>() == 536);
 const _: () = assert!(size_of::<MatmulParams>() == 216);
 const _: () = assert!(size_of::<ScaleParams>() == 200);
+const _: () = assert!(size_of::<HopperParams>() == 512);

@@ -47,6 +47,7 @@ pub mod tile {
 use crate::error::{Error, Result};
 use crate::refuse;
 use crate::tensor::{DType, DenseProduct};
+use params::{TensorMap, Tiled};
 use std::ffi::c_void;
 
 /// One kernel launch.
@@ -74,6 +75,10 @@ pub trait Machine {
     fn shared_memory(&self) -> usize;
     /// Runs the vendor GEMM; see [`crate::cpu::dense::dense_product`].
     fn dense_product(&self, op: &'static str, product: &DenseProduct) -> Result<()>;
+    /// Describes a tensor to the copy engine of sm_90. Only a real device has one.
+    fn tensor_map(&self, op: &'static str, _tiled: &Tiled<'_>) -> Result<TensorMap> {
+        refuse!(op, "this machine cannot copy tiles as sm_90 does")
+    }
 }
 
 /// Launches `kernel` with `params`, unless the grid is empty.

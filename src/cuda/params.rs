@@ -60,3 +60,17 @@ impl Default for TensorTable {
         }
     }
 }
+
+/// The driver's encoding of a [`Tiled`], as in `kernels/hopper.cuh`.
+#[repr(C, align(64))]
+pub struct TensorMap(pub [u64; 16]);
+
+/// A tensor of bytes, and the box that each copy takes from it. The innermost dimension comes first, and the box has
+/// 128 bytes of it.
+pub struct Tiled<'a> {
+    pub data: *const c_void,
+    pub sizes: &'a [u64],
+    /// Of each dimension after the first.
+    pub strides: &'a [u64],
+    pub box_sizes: &'a [u32],
+}

@@ -16,6 +16,7 @@ from gpu_steps import (
     batch_of,
     int8_at_any_size,
     loss_and_gradients,
+    on_device_only,
     on_gpu,
     once_as,
     paths_of_a_real_model,
@@ -271,7 +272,7 @@ def test_the_self_test_chooses_the_method_at_each_size(monkeypatch):
 
     def times(device, is_quantized, width, tokens):
         best = 0.5 if width * tokens >= (2**20 if is_quantized else 2**22) else 0.9
-        return [*[best + 0.01] * (len(methods) - 1), best, 1.0]
+        return [*[1.1 * best] * (len(methods) - 1), best, 1.0]
 
     monkeypatch.setattr(selftest_int8, "_time", times)
     monkeypatch.setattr(selftest, "_slower", {(GPU, path): "" for path in selftest_int8.slower_paths(GPU)})
@@ -291,7 +292,7 @@ def test_the_self_test_chooses_the_method_at_each_size(monkeypatch):
 def test_the_self_test_times_each_method_and_16_bits(is_quantized, monkeypatch):
     monkeypatch.setattr(selftest_times, "_ROUNDS", 1)
     seconds = selftest_int8._time(GPU, is_quantized, 256, 32)
-    assert len(seconds) == (2 if IS_T4 else 4) and all(0 < each < 1 for each in seconds)
+    assert len(seconds) == len(selftest_int8.methods_on(GPU)) + 1 and all(0 < each < 1 for each in seconds)
     assert has_called("int8_rows_blocks") == is_quantized
 
 
@@ -374,6 +375,37 @@ def test_the_weight_of_bitsandbytes_is_read_as_it_decodes_it(kind, is_nested, bl
         found, wanted = (int8_matmul.operand(each, is_transposed=is_transposed) for each in sources)
         assert (found.codes.view(torch.int8).int() - wanted.codes.view(torch.int8)).abs().max() <= 1
         assert torch.allclose(found.largest, wanted.largest, rtol=0.01)
+
+
+@on_device_only("the executor has these cases in tests/kernels, except for the kernel of sm_90")
+@once
+@pytest.mark.parametrize("accumulates", [False, True])
+@pytest.mark.parametrize(
+    ("rows", "depth", "widths", "rank", "dtype", "adapter_dtype"),
+    [
+        (17, 64, [64], 4, torch.bfloat16, torch.bfloat16),
+        (300, 192, [64, 320, 128], 16, torch.bfloat16, torch.float32),
+        (1000, 4096, [4096], 0, torch.float16, torch.float16),
+        (5000, 1088, [2048, 576], 36, torch.float16, torch.float16),
+        (4300, 128, [8256], 20, torch.bfloat16, torch.float32),
+    ],
+)
+def test_each_kernel_multiplies_any_shape(rows, depth, widths, rank, dtype, adapter_dtype, accumulates):
+    x, w = (torch.randint(-127, 128, (count, depth), dtype=torch.int8, device=GPU) for count in (rows, sum(widths)))
+    x_largest, w_largest = (torch.rand(len(each), device=GPU) + 1 for each in (x, w))
+    bases = [torch.randn(rows if accumulates else 1, width, dtype=dtype, device=GPU) for width in widths]
+    h = [torch.randn(rows, rank, dtype=adapter_dtype, device=GPU) for _ in widths]
+    B = [torch.randn(width, rank, dtype=adapter_dtype, device=GPU) for width in widths]
+    products = (x.double() @ w.double().T * x_largest[:, None] * w_largest / 127**2).split(widths, 1)
+    wanted = [base + product + 2 * a.double() @ b.double().T for base, product, a, b in zip(bases, products, h, B)]
+
+    operands = x_largest, w_largest, x.view(torch.uint8), w.view(torch.uint8)
+    adapters = (h, B, [2.0] * len(widths)) if rank else ([], [], [])
+    for method in {*selftest_int8.methods_on(GPU)} - {int8_matmul.CUBLAS}:
+        out = [base.expand(rows, -1).clone() for base in bases]
+        torch.ops.tsugi._int8_matmul_(out, [] if accumulates else bases, accumulates, *operands, *adapters, method)
+        for found, exact in zip(out, wanted):
+            assert (found - exact).abs().max() < 0.01 * exact.abs().max(), method
 
 
 @once

@@ -39,17 +39,23 @@ type SimtLaunch = unsafe extern "C" fn(
     usize,
 ) -> c_int;
 
+/// Takes the name of a kernel or of its file. Only a device runs the instructions of `kernels/hopper.cuh`.
+fn is_emulated(name: &str) -> bool {
+    !name.contains("hopper")
+}
+
 /// Writes the header that tests/kernels/executor.cpp includes, and returns its folder.
 fn every_kernel() -> &'static str {
     let folder = concat!(env!("OUT_DIR"), "/every_kernel");
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/kernels")).unwrap();
     let mut files: Vec<String> = files
         .map(|file| file.unwrap().file_name().into_string().unwrap())
-        .filter(|name| name.ends_with(".cu"))
+        .filter(|name| name.ends_with(".cu") && is_emulated(name))
         .collect();
     files.sort();
     let includes = files.iter().map(|name| format!("#include \"{name}\"\n"));
-    let names = kernel_names().into_iter().map(|name| format!(" X({name})"));
+    let names = kernel_names().into_iter().filter(|name| is_emulated(name));
+    let names = names.map(|name| format!(" X({name})"));
     let text = includes.collect::<String>()
         + "#define EVERY_KERNEL(X)"
         + &names.collect::<String>()
@@ -1547,7 +1553,7 @@ fn ptx_of_every_kernel_matches_the_reference() {
         .filter(|name| {
             let needs_80 = name.starts_with("tsugi_lora_") || name.contains("int8_matmul");
             let has_run_on_oldest = needs_80 || ptx::has_run(75, name);
-            !(ptx::has_run(80, name) && has_run_on_oldest)
+            is_emulated(name) && !(ptx::has_run(80, name) && has_run_on_oldest)
         })
         .collect();
     assert!(missing.is_empty(), "{missing:?}");

@@ -25,9 +25,11 @@ needs_kernels = pytest.mark.skipif(not _native.build_info()["cuda_kernels"], rea
 @needs_kernels
 def test_built_kernels_match_launched_kernels_for_each_architecture():
     built = [(name, architecture) for name, architecture, *_ in _native.kernel_resources()]
-    names = _native.kernel_names()
+    on_hopper = [(name, "sm_90a") for name in _native.kernel_names() if "hopper" in name]
+    names = [name for name in _native.kernel_names() if "hopper" not in name]
     on_a_t4 = [(name, "sm_75") for name in names if not name.startswith(("tsugi_lora_", "tsugi_int8_matmul"))]
-    assert sorted(built) == sorted([*on_a_t4, *((name, arch) for name in names for arch in ("sm_80", "sm_90"))])
+    on_others = [(name, arch) for name in names for arch in ("sm_80", "sm_90")]
+    assert sorted(built) == sorted(on_a_t4 + on_others + on_hopper)
 
 
 @needs_kernels

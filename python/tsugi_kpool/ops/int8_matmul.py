@@ -15,8 +15,9 @@ from .autograd import eager_apply, must_be_composed, native, overload
 from .frozen import FrozenWeight, Stored, aligned
 from .int8 import OnGpu
 
-#: How the sums are computed: by this package's kernel with a tile of so many columns, or by cuBLASLt.
-TILES, CUBLAS = (128, 256), 0
+#: How the sums are computed: by this package's kernel with a tile of so many columns, by its kernel for sm_90, or by
+#: cuBLASLt.
+TILES, HOPPER, CUBLAS = (128, 256), 90, 0
 #: The limits of ``src/cuda/int8.rs``.
 _MULTIPLE, _LONGEST, _MOST_ELEMENTS, _MOST_OUTPUTS, _MULTIPLE_OF_RANK = 64, 2**15, 2**31, 3, 4
 #: ``torch._int_mm`` takes no fewer rows.

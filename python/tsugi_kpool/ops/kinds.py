@@ -82,7 +82,7 @@ def _needs_compiling(device: torch.device) -> bool:
     library = native_library()
     if not (library and library.build_info()["cuda_kernels"] and torch.cuda.is_available()):
         return False
-    built = {int(architecture.removeprefix("sm_")) // 10 for _, architecture, *_ in library.kernel_resources()}
+    built = {int(architecture.strip("sm_a")) // 10 for _, architecture, *_ in library.kernel_resources()}
     return torch.cuda.get_device_capability(device)[0] > max(built)
 
 

@@ -314,7 +314,8 @@ def _int8_cases(device: torch.device) -> Iterator[Case]:
     weights = itertools.cycle([None, None, four_bits, [blocks]])
     methods, halves = selftest_int8.methods_on(device), (torch.bfloat16, torch.float16)
     scales = torch.linspace(0.7, 1.4, inputs, dtype=torch.bfloat16, device="cpu")
-    for (method, dtype), stored in zip(itertools.product([*methods * 2][:3], halves), weights):
+    enough = methods if len(methods) > 1 else methods * 2  # for each kind of weight
+    for (method, dtype), stored in zip(itertools.product(enough, halves), weights):
         dx, x, grad, bias = _noise(dtype, (tokens, inputs), (tokens, inputs), (tokens, outputs), (outputs,))
         (weight,) = _noise(dtype, (outputs, inputs))
         h, B = _noise(torch.float32 if dtype is torch.bfloat16 else dtype, (tokens, rank), (outputs, rank))

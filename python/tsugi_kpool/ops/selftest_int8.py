@@ -21,10 +21,14 @@ from .selftest_cases import device_name
 from .selftest_times import fastest
 
 INT8 = "int8"
-WIDTHS = (1024, 2048, 4096)
-TOKENS = (256, 512, 1024, 2048, 4096)
+WIDTHS = (1024, 2048, 4096, 7168)
+TOKENS = (256, 512, 1024, 2048, 4096, 8192)
+#: The compute capabilities that run ``int8_matmul.HOPPER``.
+HOPPERS = [(9, 0)]
 #: int8 rounds more, so it must be this many times as fast as 16 bits.
 _LEAST_GAIN = 1.15
+#: A later method must be this many times as fast as an earlier one. Where the host is the limit, all take alike.
+_LEAST_LEAD = 1.05
 #: Stands for every quantized weight. Its first tokens take longer than bitsandbytes', which favors 16 bits.
 _FORMAT = "Q4_K"
 _RANK = 16
@@ -32,12 +36,14 @@ _RANK = 16
 
 @functools.cache
 def methods_on(device: torch.device) -> tuple[int, ...]:
-    has_kernel = torch.cuda.get_device_capability(device) >= (8,)
-    return *int8_matmul.TILES * has_kernel, int8_matmul.CUBLAS
+    """The first is expected to be the fastest."""
+    capability = torch.cuda.get_device_capability(device)
+    of_hopper = [int8_matmul.HOPPER] * (capability in HOPPERS)
+    return *of_hopper, *int8_matmul.TILES * (capability >= (8,)), int8_matmul.CUBLAS
 
 
 def path_name(method: int, is_quantized: bool, width: int, tokens: int) -> str:
-    by = "cuBLASLt" if method == int8_matmul.CUBLAS else f"tiles of {method}"
+    by = {int8_matmul.CUBLAS: "cuBLASLt", int8_matmul.HOPPER: "warpgroups"}.get(method, f"tiles of {method}")
     return f"int8 by {by} from {4 if is_quantized else 16} bits, for a width of {width} and {tokens} tokens"
 
 
@@ -64,20 +70,23 @@ def _in_16_bits(projections: Sequence[Projection], scales: Tensor, dx: Tensor, x
 
 
 def slower_paths(device: torch.device) -> dict[str, str]:
-    slower = {}
+    """A size that does not fit in memory gets the times of the one before it, which has fewer tokens."""
+    slower, unknown = {}, [math.inf] * (len(methods_on(device)) + 1)
+    latest = unknown
     for size in itertools.product((False, True), WIDTHS, TOKENS):
-        *of_methods, of_16_bits = _time(device, *size)
-        best = min(of_methods)
+        latest = _time(device, *size) or (unknown if size[2] == TOKENS[0] else latest)
+        *of_methods, of_16_bits = latest
+        best = next(each for each in of_methods if each <= _LEAST_LEAD * min(of_methods))
         for method, seconds in zip(methods_on(device), of_methods):
-            if seconds > best or not _LEAST_GAIN * seconds < of_16_bits:
+            if seconds != best or not _LEAST_GAIN * seconds < of_16_bits:
                 path = path_name(method, *size)
                 times = f"{seconds * 1e6:.0f} us on {device_name(device)}, and 16 bits take {of_16_bits * 1e6:.0f} us"
                 slower[path] = f"{path} takes {times}"
     return slower
 
 
-def _time(device: torch.device, is_quantized: bool, width: int, tokens: int) -> list[float]:
-    """Return the seconds of each method, and then those of 16 bits. Without the memory for it, no method wins."""
+def _time(device: torch.device, is_quantized: bool, width: int, tokens: int) -> list[float] | None:
+    """Return the seconds of each method, and then those of 16 bits. Return None without the memory for it."""
     dtype = torch.bfloat16 if torch.cuda.get_device_capability(device) >= (8,) else torch.float16
     generator = torch.Generator(device).manual_seed(0)
 
@@ -97,4 +106,4 @@ def _time(device: torch.device, is_quantized: bool, width: int, tokens: int) -> 
         scales = torch.ones(width, dtype=torch.bfloat16, device=device)
         return fastest(functions, [scales, *(noise(tokens, width) for _ in range(3))])
     except torch.OutOfMemoryError:
-        return [math.inf] * (len(methods_on(device)) + 1)
+        return None

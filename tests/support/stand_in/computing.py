@@ -22,6 +22,7 @@ from support import stand_in
 from support.stand_in import graphs, launches
 from support.stand_in.formulas import FORMULAS
 from support.stand_in.values import CPU, on_host, tensors_in, variable
+from tsugi_kpool.ops import selftest_int8
 
 _LAUNCHES_NOTHING = re.compile(
     "resize_|set_|is_set_to|record_stream|_local_scalar_dense|_fused_sdp_choice|_scaled_dot.*|_efficientzero.*"
@@ -49,6 +50,7 @@ def start():
         _replace_kernels("bitsandbytes")
         _replace_kernels("aten").impl("_scaled_dot_product_cudnn_attention", _instead_of_cudnn, "AutogradCUDA")
     Tensor.pin_memory = _pin_memory
+    selftest_int8.HOPPERS.clear()  # the executor lacks their instructions
     stand_in.pass_self_tests()
 
 

@@ -253,6 +253,16 @@ CUresult cuFuncSetAttribute(CUfunction function, CUfunction_attribute which, int
   return CUDA_SUCCESS;
 }
 
+CUresult cuTensorMapEncodeTiled(
+    CUtensorMap* map, CUtensorMapDataType type, cuuint32_t rank, void* data, const cuuint64_t* sizes,
+    const cuuint64_t* strides, const cuuint32_t* box, const cuuint32_t* steps, CUtensorMapInterleave interleave,
+    CUtensorMapSwizzle swizzle, CUtensorMapL2promotion promotion, CUtensorMapFloatOOBfill fill) {
+  (void)type, (void)steps, (void)interleave, (void)swizzle, (void)promotion, (void)fill;
+  int is_valid = depth && (size_t)map % 64 == 0 && (size_t)data % 16 == 0;
+  for (cuuint32_t i = 0; i < rank; ++i) is_valid &= sizes[i] && box[i] <= 256 && (i == 0 || strides[i - 1] % 16 == 0);
+  return is_valid ? CUDA_SUCCESS : CUDA_ERROR_INVALID_VALUE;
+}
+
 CUresult cuLaunchKernel(
     CUfunction function, unsigned int x, unsigned int y, unsigned int z, unsigned int threads, unsigned int threads_y,
     unsigned int threads_z, unsigned int shared, CUstream stream, void** parameters, void** extra) {
