@@ -63,7 +63,7 @@ def gradient(method: str, hidden: Tensor, weight: Tensor, targets: Tensor) -> Te
     elif method.endswith("with logits"):
         total = loss._causal_lm_loss(product(hidden, weight), targets, len(weight), 1, shift_labels=targets)
     else:
-        size = chunks.chunk_rows(len(weight), hidden.device) * (2 if method == "screened" else 1)
+        size = chunks.chunk_rows(len(weight), hidden.device, copies_logits=method != "screened")
         total = chunks.ByChunks.apply(hidden, targets, size, per_row, None)[0].sum()
     assert total is not None
     return torch.autograd.grad(total, hidden)[0].float()

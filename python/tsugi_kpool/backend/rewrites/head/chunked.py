@@ -128,13 +128,12 @@ class Split:
         are_valid = int(is_class.sum()) == len(targets)  # otherwise torch reports them, or ignores the fillers
         is_fused = are_valid and targets.dtype is torch.int64 and loss.has_kernel(logits)
 
-        size = chunk_rows(logits.shape[-1], hidden.device)
         screened = self._screened(screen, hidden) if screen and is_fused and not is_trained else None
-        if screened or (is_fused and not hidden.is_cpu):  # without copies, fewer chunks fit the same memory
-            size *= 2
+        copies_logits = not screened and (hidden.is_cpu or not is_fused)
+        size = chunk_rows(logits.shape[-1], hidden.device, copies_logits)
 
         # On a GPU, even one chunk gains: it scales the gradient of the hidden states, and not that of the logits.
-        if len(targets) <= size and not screened and (hidden.is_cpu or not is_fused):
+        if len(targets) <= size and copies_logits:
             total = self._loss(hidden, targets, count)
         else:
             recomputing = functools.partial(self._recomputing, targets, size)

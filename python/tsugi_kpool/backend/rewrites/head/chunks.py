@@ -28,9 +28,10 @@ PerRow = Callable[[Tensor, Tensor], Chunk]
 Whole = Callable[[Tensor], Sequence[Tensor | None]]
 
 
-def chunk_rows(vocabulary: int, device: torch.device) -> int:
+def chunk_rows(vocabulary: int, device: torch.device, copies_logits: bool = True) -> int:
     """Return the tokens whose logits exist at once. Fewer than 256 would slow the matmul down."""
-    return max(2 ** (24 if device.type == "cpu" else 26) // vocabulary, 256)
+    rows = max(2 ** (24 if device.type == "cpu" else 26) // vocabulary, 256)
+    return rows if copies_logits else 2 * rows
 
 
 class _Context(FunctionCtx):

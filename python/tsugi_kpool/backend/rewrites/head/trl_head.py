@@ -215,7 +215,7 @@ def _screened(screen: Rewrite, decoder: nn.Module, theirs: Function, arguments: 
         return -log_probs, entropy
 
     per_row = functools.partial(screening.screened, head, functools.partial(screen.count, decoder))
-    size = 2 * chunks.chunk_rows(classes, hidden.device)
+    size = chunks.chunk_rows(classes, hidden.device, copies_logits=False)
     losses, entropy, is_top1 = chunks.ByChunks.apply(hidden, arguments.targets, size, per_row, whole)
     return -losses, entropy, None, None, is_top1 > 0
 
@@ -231,9 +231,7 @@ def _by_chunks(theirs: Function, arguments: _Arguments) -> Results:
     def whole(hidden: Tensor) -> Results:
         return _by_trl(theirs, arguments._replace(hidden=hidden))
 
-    size = chunks.chunk_rows(len(arguments.weight), hidden.device)
-    if hidden.is_cuda:  # where the logits have no copy in float32, so more rows fit the same memory
-        size *= 2
+    size = chunks.chunk_rows(len(arguments.weight), hidden.device, copies_logits=not hidden.is_cuda)
     log_probs, entropy, squares, mean, is_top1 = chunks.ByChunks.apply(hidden, arguments.targets, size, per_row, whole)
     others = zip(_OUTPUTS, (entropy, squares.detach(), mean.detach(), is_top1 > 0))
     return log_probs, *(value if name in arguments.outputs else None for name, value in others)
