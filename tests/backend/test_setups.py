@@ -5,11 +5,14 @@ import importlib.util
 import warnings
 from unittest import mock
 
+import peft
 import pytest
 import torch
+import transformers
 from torch.distributed.tensor import DTensor
 
 from decoders import error
+from support.causal_models import tiny_model
 from support.setup_gains import COLUMNS, GAINS
 from support.setup_steps import SETUPS, Setup, adapters_of, save_model, train
 from support.sync_worker import launch
@@ -99,6 +102,15 @@ def checked(rank, name, folder):
 def test_check_backend_leaves_a_model_sharded_and_finds_a_fault_of_one_rank(name, ranks, tmp_path):
     results = launch(ranks, checked, name, save_model(tmp_path), timeout=600)
     assert results == [(True, False, results[0][2])] * ranks
+
+
+def test_check_backend_says_when_a_trainer_has_yet_to_shard_its_model(tmp_path):
+    model = peft.get_peft_model(tiny_model("llama"), peft.LoraConfig())
+    trainer = transformers.Trainer(model, transformers.TrainingArguments(tmp_path, use_cpu=True))
+    trainer.is_fsdp_enabled = True
+    model.to("meta")  # as on the other ranks, while only rank 0 has loaded the weights
+    with pytest.raises(ValueError, match=r"not on cpu until FSDP shards them; call it after trainer\.train"):
+        check_backend(trainer)
 
 
 def with_adam(rank, folder, ranks, out, checkpoint=None):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
+from .ranks import is_shard
 from .steps import Batch, LossFunction, autocast_dtypes, devices_of
 
 if TYPE_CHECKING:
@@ -27,6 +28,12 @@ def is_trainer(value: object) -> bool:
 @contextlib.contextmanager
 def step_of(trainer: Trainer, batch: Batch | None) -> Iterator[tuple[Batch, LossFunction]]:
     """Yield the batch and the loss of a step, under the trainer's autocast and checkpointing. It logs nothing of it."""
+    if trainer.is_fsdp_enabled and _awaits_sharding(trainer):
+        raise ValueError(
+            f"check_backend: model is a Trainer whose weights are not on {trainer.args.device.type} until FSDP shards "
+            "them; call it after trainer.train(), for example with max_steps=1"
+        )
+
     trainer = copy.copy(trainer)
     own = vars(trainer)
     own.update({name: copy.deepcopy(own[name]) for name in _LOGS if name in own})
@@ -43,6 +50,11 @@ def step_of(trainer: Trainer, batch: Batch | None) -> Iterator[tuple[Batch, Loss
         inputs = trainer._prepare_inputs(batch)  # in which GRPO generates its completions
         with _checkpointing(trainer):
             yield inputs, loss
+
+
+def _awaits_sharding(trainer: Trainer) -> bool:
+    device_type = trainer.args.device.type
+    return any(not is_shard(each) and each.device.type != device_type for each in trainer.model.parameters())
 
 
 @contextlib.contextmanager
