@@ -8,6 +8,7 @@ import torch
 from observed import IS_STAND_IN, calls
 from support import sampling
 from support.stand_in import computing, launches
+from tsugi_kpool.backend.rewrites.graphs import replay
 
 if IS_STAND_IN:
     computing.start()
@@ -26,6 +27,19 @@ def everything_is_computed(tmp_path, monkeypatch):
     yield
     calls.stop()
     assert not launches.uncomputed
+
+
+@pytest.fixture(autouse=not IS_STAND_IN)
+def beside_other_tests_and_the_profiler(monkeypatch):
+    """Other tests keep a device busy, which would rule out graphs. The profiler's weak references prevent a swap."""
+    swap = torch.utils.swap_tensors
+
+    def swap_unobserved(first, second):
+        calls.catch_up()
+        swap(first, second)
+
+    monkeypatch.setattr(replay, "_HOST_IS_AHEAD", 1e3)
+    monkeypatch.setattr(torch.utils, "swap_tensors", swap_unobserved)
 
 
 @pytest.fixture

@@ -85,9 +85,10 @@ def worst_error(found, exact):
 def assert_as_close_as_peft(ours, of_peft, exact):
     """Each is a list of tensors. The worst of ours may be 1.5 times as far from float32 as PEFT's worst."""
     error, error_of_peft = worst_error(ours, exact), worst_error(of_peft, exact)
-    print(f"error {error:.1e}, PEFT's {error_of_peft:.1e}")
-    assert error_of_peft < 0.15, "the reference computes something else"
-    assert error < 1.5 * max(error_of_peft, 1e-5), "the step differs from PEFT's"
+    errors = f"our error is {error:.1e}, and PEFT's {error_of_peft:.1e}"
+    print(errors)
+    assert error_of_peft < 0.15, f"the reference computes something else: {errors}"
+    assert error < 1.5 * max(error_of_peft, 1e-5), f"the step differs from PEFT's: {errors}"
 
 
 def batch_of(rows="right"):

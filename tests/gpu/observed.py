@@ -68,7 +68,7 @@ class OnDevice(Observer):
         self._profiler = profile(activities=[ProfilerActivity.CPU, ProfilerActivity.CUDA], record_shapes=True)
         self._profiler.start()
 
-    def _catch_up(self):
+    def catch_up(self):
         """The profiler gives its events only when it stops."""
         if self._profiler:
             self.stop()
@@ -92,15 +92,15 @@ class OnDevice(Observer):
                     self._calls[f"matmul in {_DTYPES.get(event.dtypes()[1])}"] += 1
 
     def _operators(self):
-        self._catch_up()
+        self.catch_up()
         return self._calls
 
     def waits(self):
-        self._catch_up()
+        self.catch_up()
         return self._waits
 
     def cudnn_plans(self):
-        self._catch_up()
+        self.catch_up()
         return self._cudnn_plans
 
 
