@@ -32,24 +32,18 @@ theme:
 
 nav:
   - Home: index.md
-  - Start:
-      - getting-started.md
-      - how-to.md
-      - troubleshooting.md
+  - install.md
   - Fine-tuning:
       - train.md
       - data.md
-      - documents.md
       - labels.md
-      - gguf.md
-      - serving.md
+      - ollama.md
   - Faster layers:
       - layers.md
-      - frameworks.md
-      - packing.md
+      - gpu.md
+      - recipes.md
       - precision.md
   - Distributed training:
-      - machines.md
       - distributed.md
       - elastic.md
       - pool.md
@@ -60,18 +54,13 @@ nav:
       - notebooks/gpu_report.ipynb
   - Reference:
       - API: api.md
-      - operators.md
       - options.md
-      - defaults.md
-      - coverage.md
-      - engines.md
-      - triggers.md
+      - operators.md
+      - support.md
       - benchmark.md
+      - troubleshooting.md
       - migrating.md
-      - glossary.md
-  - Internals:
       - architecture.md
-      - kernels.md
 
 hooks: [tools/site.py]
 plugins:

@@ -3,11 +3,35 @@
 from collections import defaultdict
 from pathlib import Path
 
-from benches.gpu import results
+from benches.gpu import results, step_table, workloads
+from benches.gpu.results import Row
+from tools import markdown
 
 RESULTS = Path(__file__).resolve().parents[1] / "benches" / "results" / "gpu"
 #: The stages that a hash of the kernels must have passed on a GPU.
 _CHECKS = ("verdict", "sanitizers", "tests")
+
+
+def beside_unsloth() -> dict[tuple[str, str], tuple[Row, Row]]:
+    """Return our row and Unsloth's for each setup and kind of batch on the H200."""
+    table = step_table.table_of(results.read(RESULTS / "nvidia-h200" / "steps.jsonl"))
+    if wrong := [*step_table.disagreements(table)]:
+        raise ValueError(f"the contenders have computed different steps: {wrong}")
+    return {workload: (rows[workloads.OURS], rows[workloads.UNSLOTH]) for workload, rows in table.items()}
+
+
+def range_of_speedups(is_small: bool) -> str:
+    pairs = (pair for (_, batches), pair in beside_unsloth().items() if (batches == "small") == is_small)
+    speedups = [ours["tokens_s"] / theirs["tokens_s"] for ours, theirs in pairs]
+    return f"**{min(speedups):.1f}× to {max(speedups):.1f}×**"
+
+
+def steps_table() -> str:
+    rows = []
+    for (setup, batches), (ours, theirs) in beside_unsloth().items():
+        speed = f"{ours['tokens_s']:,.0f}", f"{ours['tokens_s'] / theirs['tokens_s']:.2f}×"
+        rows.append([f"{setup}: {batches}", *speed, f"{ours['peak_gb']} ({theirs['peak_gb']})"])
+    return markdown.table(["Model and batch", "Tokens/s", "Over Unsloth", "Peak GB (Unsloth)"], rows, is_numeric=True)
 
 
 def passed_runs(folder: Path = RESULTS) -> dict[str, list[str]]:

@@ -58,10 +58,17 @@ def field_rows(config: type) -> Iterator[list[str]]:
 
 
 def page() -> str:
+    """A command's table leaves out the options that an earlier command has with the same meaning."""
     parts = [INTRODUCTION]
+    described: list[list[str]] = []
     for name, parser in commands():
+        rows = [*option_rows(parser)]
+        shared = [row[0].split()[0].rstrip("`") + "`" for row in rows if row in described]
         parts += [f"## {name}\n", as_markdown(str(parser.description)) + "\n"]
-        parts.append(table(["Option", "Meaning"], option_rows(parser)))
+        parts.append(table(["Option", "Meaning"], (row for row in rows if row not in described)))
+        if shared:
+            parts.append(f"As above: {', '.join(shared)}.\n")
+        described += rows
     for config in (tsugi_kpool.SyncConfig, tsugi_kpool.KPoolLoraConfig):
         parts += [f"## {config.__name__}\n", as_markdown(str(config.__doc__).splitlines()[0]) + "\n"]
         parts.append(table(["Field", "Default", "Meaning"], field_rows(config)))

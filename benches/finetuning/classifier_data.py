@@ -1,4 +1,4 @@
-"""Public data sets for ``python -m benches classifiers``. docs/benchmark.md credits their authors."""
+"""Public data sets for ``python -m benches classifiers``. NOTICE credits their authors."""
 
 import csv
 import random

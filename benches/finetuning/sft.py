@@ -3,7 +3,7 @@
 All commands train SmolLM2-135M-Instruct on the same chat rows, each a speech from Shakespeare and its reply, with the same LoRA
 settings, schedule and loss mask. For DPO, the rejected reply is that of another row. The commands run in their own processes, on
 one thread, and take turns after every step. Speed is the tokens of the examples, without padding, per second of CPU time, after
-the first step. The contender "manual" is the recipe of docs/frameworks.md as it stands, except that it gets the same LoRA
+the first step. The contender "manual" is the recipe of docs/recipes.md as it stands, except that it gets the same LoRA
 alpha as the others. Plain PEFT in float32 then evaluates every saved adapter, which must have learned about as
 much as TRL's. GRPO samples 8 completions of up to 64 tokens for each step. Those differ between contenders, so each accelerated
 one instead compares the loss and the gradient of its first batch with PEFT's.
@@ -135,7 +135,7 @@ def run_manual(method: str, folder: str, steps: str) -> None:
     names = {"texts": rows, "pairs": rows, "tokenizer": transformers.AutoTokenizer.from_pretrained(MODEL)}
     names["base"] = transformers.AutoModelForCausalLM.from_pretrained(MODEL)
     schedule = f"max_steps={int(steps) or -1}, num_train_epochs=1, warmup_steps=1"
-    recipe = block_with("frameworks.md", f"{method.upper()}Trainer(")
+    recipe = block_with("recipes.md", f"{method.upper()}Trainer(")
     exec(recipe.replace("max_steps=100", schedule).replace("r=16", "r=16, lora_alpha=32"), names)
 
     report = use_backend(names["trainer"].model)

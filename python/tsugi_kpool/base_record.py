@@ -7,6 +7,14 @@ tolerance can separate the two. Three properties of rounding do:
 * It changes a float by a fraction of its own size, and never reverses the order of two values in a block.
 * With the same scales, it gives the same codes.
 * Its errors do not correlate with the adapter's update.
+
+The comparison has these limits:
+
+- It misses a change of only norms, biases or a few rows.
+- It can miss a very small update that was merged and then stored in a different quantization. On SmolLM2-135M-Instruct,
+  an update of 1.4% of the weights (40 steps) was noticed in all 40 tested pairs of formats, and one of 0.03% (5 steps)
+  in 24.
+- A Q4_0 file that was requantized from Q8_0 differs from a directly quantized one as a merge would, and is reported.
 """
 
 import base64

@@ -2,6 +2,22 @@
 //!
 //! A block holds the codes of 32, 64 or 256 consecutive values of a row, and their scales. Each format is read in *groups* of 32
 //! values. `table_blocks.rs` decodes MXFP4 and NF4, whose values are not evenly spaced.
+//!
+//! # Adding a format
+//!
+//! The GEMMs read every weight through a decoder, so a new format needs no kernel. For a type of GGUF's blocks:
+//!
+//! 1. Add it to `Format` in `src/cpu/gguf.rs`, with the places of its codes and scales. Its value is the bytes of a block, by
+//!    which the operator recognizes it. A format whose codes index a table is decoded in `src/cpu/table_blocks.rs`.
+//! 2. Add the same layout to `FORMATS` in `ops/gguf_blocks.py`, which serves the CUDA kernel, other devices, the pure Python
+//!    build and merging. A type without a CPU kernel goes into `TORCH_FORMATS` instead.
+//! 3. `tests/ops/test_gguf_blocks.py` compares both with the `gguf` package. `tests/support/gguf_models.py` needs the places of
+//!    its float16 scales.
+//! 4. If decoding shows in a profile, convert whole pieces with vector instructions, as `src/cpu/integer/k_quants.rs` does.
+//!
+//! A format of another library is a variant of `Codes` in `src/cpu/quantized.rs`. `src/ops/lora/quantized_linear.rs` checks its
+//! tensors, and `backend/frozen/quantized.py` reads them from the layer. A format that torch decodes is a `FrozenWeight`
+//! (`ops/frozen.py`), which `backend/frozen/base_layer.py` returns.
 
 // Indexed loops: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]

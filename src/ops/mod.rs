@@ -5,6 +5,34 @@
 //!
 //! - [`arguments`]: adapter lists and their checks
 //! - `activations`: checks and threading for the operators of a transformer layer and the loss
+//!
+//! # Adding an operator
+//!
+//! Use one name in every file, with a trailing `_` if the operator mutates an argument. `lora_shrink` is a small example.
+//!
+//! 1. `ops/reference.py`: the definition in plain torch. It also provides shapes, gradients and `torch.func` support by default;
+//!    add faster formulas to `ops/autograd.py`.
+//! 2. `ops/__init__.py`: the public function and `__all__`. List it in `MEASUREMENTS` if it has no gradient, and in `_register`
+//!    if autocast applies.
+//! 3. A file in a folder of `src/ops/`: `check` validates the arguments, and `run` computes into memory that the caller
+//!    allocated. Use `host::parallel_for`, `cpu::vectorized` and `with_float!`.
+//! 4. `src/bridge/`: the declaration, and a function inside `guard` that creates views, checks, allocates and runs. Any strides
+//!    can arrive (`with_rows`), and views are valid only during the call. Call `check_written` before you create a mutable view.
+//! 5. `cpp/ops.cpp`: the adapter, the schema and a line in `TSUGI_IMPLEMENT`. Mark mutated arguments `Tensor(a!)`. The stable ABI
+//!    has no Scalar, Generator or SymInt.
+//! 6. `tests/support/good_arguments.py`: valid arguments, from which `opcheck`, the fuzzer and the GPU checks are derived.
+//! 7. For CUDA: `kernels/foo.cu`, its launch in `src/cuda/`, and a case in `tests/kernels/executor.rs`. Add unknown PTX
+//!    instructions to `tests/kernels/ptx/compute.rs`.
+//! 8. `cli/bench/catalog.py`: a case, with the best plain torch as its peers. Name the operator in its `Family` in
+//!    `ops/selftest_families.py`. List the operator in `docs/operators.md`.
+//!
+//! An internal operator, such as `_gated`, needs no public function, and has its schema in `cpp/decoder.cpp`. With a CUDA kernel,
+//! it needs a `Family` in `ops/selftest_families.py`, which the self-test, the stand-in's tests and the sanitizers all run. Its
+//! caller asks `has_kernels` for that family. If it has only one kernel, name it in `CPU_ONLY` or `CUDA_ONLY` of
+//! `tests/support/good_arguments.py`.
+//!
+//! Tensors cross into Rust through `src/bridge/`. The exceptions, `dora_norms` and `sum_of_words`, read contiguous NumPy arrays
+//! through `src/python.rs`, without the bridge's checks.
 
 pub(crate) mod activations;
 pub mod arguments;

@@ -1,6 +1,9 @@
 //! Encoding and decoding of the wire format, without I/O. Lengths are validated before reading, and never determine the
 //! size of an allocation. `PROTOCOL.md` specifies the format, and `tests/document.rs` checks the specification against
 //! this file.
+//!
+//! A new frame is a variant of `Body`, handled in `src/sideband/table.rs` and specified in `src/sideband/PROTOCOL.md`. Increase
+//! the protocol version whenever an older node could receive bytes that it does not understand.
 
 /// The protocol version, sent in the opening and in every frame. Increment it whenever an old node would reject or
 /// misread a new one: a changed field size, order or meaning, a new body type, a wider range. Nodes with different

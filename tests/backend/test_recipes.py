@@ -57,7 +57,7 @@ def test_trl(method):
         "texts": Dataset.from_dict({"prompt": QUESTIONS, "completion": ANSWERS}),
         "pairs": Dataset.from_dict({"prompt": QUESTIONS, "chosen": ANSWERS, "rejected": [" Nothing."] * 8}),
     }
-    exec(block_with("frameworks.md", f"{method}Trainer(").replace("max_steps=100", "max_steps=2"), names)
+    exec(block_with("recipes.md", f"{method}Trainer(").replace("max_steps=100", "max_steps=2"), names)
     assert_ran(names["trainer"].model, *OF_A_DECODER, "packing", "last layer", "TRL's head")
 
 
@@ -68,7 +68,7 @@ def test_own_loop_with_dropout_and_checkpointing():
     model.add_adapter(LoraConfig(target_modules="all-linear", lora_dropout=0.05))
     model.gradient_checkpointing_enable()
 
-    exec(block_with("packing.md", "report = "), {"model": model, "loader": [batch]})
+    exec(block_with("layers.md", "report = "), {"model": model, "loader": [batch]})
     assert_ran(model, *OF_A_DECODER, "packing", "chunked head", "loss")
     check = check_backend(model, batch)
     assert check.agrees and check.is_conclusive

@@ -172,7 +172,7 @@ def test_messages_lose_paths_and_names(monkeypatch, message, shared):
 def test_the_issue_template_and_the_notebook_name_the_command_and_the_wheel():
     template = ROOT / ".github" / "ISSUE_TEMPLATE" / command.REPORT_URL.partition("template=")[2]
     notebook = ROOT / "docs" / "notebooks" / "gpu_report.ipynb"
-    for path in template, notebook, ROOT / "docs" / "operators.md":
+    for path in template, notebook, ROOT / "docs" / "gpu.md":
         assert "tsugi-kpool bench --verify --json gpu-report.json" in path.read_text()
 
     wheel = f"tsugi_kpool-{__version__}-cp310-abi3-manylinux_2_28_x86_64.whl"

@@ -1,4 +1,4 @@
-"""The how-to guides run as written, on their pretrained models, and give about the results that they show."""
+"""The manual's guides run as written, on their pretrained models, and give about the results that they show."""
 
 import csv
 import json
@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from support import forked
-from support.manual import DOCS, block_with
+from support.manual import DOCS
 from tsugi_kpool.__main__ import main
 
 pytestmark = [pytest.mark.long("trains pretrained models"), pytest.mark.timeout(1800)]
-PAGE = (DOCS / "how-to.md").read_text("utf-8")
+PAGE = "\n".join((DOCS / name).read_text("utf-8") for name in ("train.md", "labels.md"))
 
 
 @pytest.fixture(autouse=True)
@@ -22,7 +22,7 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 
 def commands_of(title):
-    section = PAGE.partition(f"## {title}")[2].partition("\n## ")[0]
+    section = PAGE.partition(f"## {title}")[2].partition("\n#")[0]
     return [*map(shlex.split, re.findall(r"(?m)^    tsugi-kpool (.*)", section))]
 
 
@@ -51,7 +51,7 @@ def test_classifier():
     Path("new.csv").write_text(re.search(r"```text\n(text\n[^`]*)", PAGE)[1])
     follow("Train a classifier")
     rows = [*csv.reader(Path("sorted.csv").read_text("utf-8-sig").splitlines())]
-    assert len(rows) == 4 and all(f"| {text} | {label} |" in PAGE for text, label, _ in rows)
+    assert len(rows) == 3 and all(f"| {text} | {label} |" in PAGE for text, label, _ in rows)
     assert accuracy("inbox") > 0.7
 
 
@@ -64,26 +64,3 @@ def test_json():
 @pytest.mark.exhaustive
 def test_qlora():
     assert "NF4" in follow("Train in 4 bits")[0] and accuracy("qlora") > 0.7
-
-
-def test_embeddings():
-    assert python("-c", block_with("how-to.md", "SentenceTransformer(")).splitlines()[-1] in PAGE.splitlines()
-
-
-@pytest.mark.exhaustive
-def test_grpo():
-    first, _, last = map(float, python("-c", block_with("how-to.md", "GRPOTrainer(")).split()[-3:])
-    assert last < 0.8 * first
-
-
-@pytest.mark.exhaustive
-def test_topics():
-    lines = python("-c", block_with("how-to.md", "pool.step(adapters=")).splitlines()
-    assert len(lines) == 3 and set(lines) <= set(PAGE.splitlines())
-
-
-def test_report():
-    """The lines about matmuls depend on the CPU."""
-    output = python("-c", block_with("how-to.md", "print(report)"))
-    lines = re.findall(r"(?m)^(?:tsugi_kpool|calls|packing|to gain more).*", output)
-    assert len(lines) == 5 and set(lines) <= set(PAGE.splitlines())

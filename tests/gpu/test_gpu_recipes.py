@@ -33,6 +33,7 @@ from support.chat_models import byte_tokenizer
 from support.encoders import labeled_rows, save_encoder
 from support.manual import block_with
 from tsugi_kpool import FinetuneConfig, finetune
+from tsugi_kpool.backend.rewrites.head import trl_head
 from tsugi_kpool.ops.selftest import dtype_name
 
 pytestmark = pytest.mark.usefixtures("one_gpu", "brief_report")
@@ -109,7 +110,7 @@ def test_recipe_of_the_manual(text, monkeypatch):
     if IS_STAND_IN:  # where Triton's interpreter is slow
         monkeypatch.setattr("trl.kernels.chunked_logprob._TRITON_AVAILABLE", False)
     save()
-    run = functools.partial(run_snippet, "frameworks.md", text)
+    run = functools.partial(run_snippet, "recipes.md" if "Trainer" in text else "gpu.md", text)
     with mock.patch.object(tsugi_kpool, "use_backend"):
         of_peft = first_gradients(run)
         with in_float32():
@@ -120,6 +121,23 @@ def test_recipe_of_the_manual(text, monkeypatch):
     assert has_called("attention_backward") and has_called("tsugi_gated")
     assert not has_called("gemm_4bit")
     assert has_called("tsugi_softmax_gradient") or "Trainer" not in text
+
+
+@once_as(80)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("logits_scaling", [1.0, 4.0])
+def test_trls_head_gives_the_same_gradients_with_dropout_and_keeps_scaled_logits(logits_scaling, monkeypatch):
+    pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
+    if IS_STAND_IN:  # where Triton's interpreter is slow
+        monkeypatch.setattr("trl.kernels.chunked_logprob._TRITON_AVAILABLE", False)
+    monkeypatch.setattr(peft, "LoraConfig", functools.partial(peft.LoraConfig, lora_dropout=0.2))
+    save("granite", num_hidden_layers=1, logits_scaling=logits_scaling)
+    run = functools.partial(run_snippet, "recipes.md", "SFTTrainer(")
+
+    with mock.patch.object(trl_head, "_fused_caller", return_value=None):
+        of_trl = first_gradients(run)
+    assert worst_error(first_gradients(run), of_trl) < 0.03
+    assert has_called("tsugi_softmax_gradient") == (logits_scaling == 1)
 
 
 @once_as(75, 80)
@@ -161,7 +179,7 @@ def with_backend(backend):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("page", "text"), [("packing.md", "report = "), ("layers.md", "adapter_rows(")])
+@pytest.mark.parametrize(("page", "text"), [("layers.md", "report = "), ("layers.md", "adapter_rows(")])
 def test_snippet_of_the_layers(page, text):
     def gradients(dtype):
         names = names_of_a_snippet(dtype, has_adapter=text != "adapter_rows(")
@@ -231,10 +249,10 @@ def test_train(name):
 
 
 IN_INT8 = {
-    "SFTTrainer": functools.partial(run_snippet, "frameworks.md", "SFTTrainer("),
-    "QLoRA": functools.partial(run_snippet, "frameworks.md", "BitsAndBytesConfig("),
+    "SFTTrainer": functools.partial(run_snippet, "recipes.md", "SFTTrainer("),
+    "QLoRA": functools.partial(run_snippet, "gpu.md", "BitsAndBytesConfig("),
     "train": functools.partial(train, facts(8), gradient_checkpointing=True),
-    "DPOTrainer": functools.partial(run_snippet, "frameworks.md", "DPOTrainer("),
+    "DPOTrainer": functools.partial(run_snippet, "recipes.md", "DPOTrainer("),
 }
 
 

@@ -154,19 +154,10 @@ def test_dropout_step_stays_within_its_instruction_budget(kernels, name, most):
     assert kernel_model.work(name, kernels[name], (1, 1, 1), 8192, 4096, 4096, [16, 16], 0.1).instructions <= most
 
 
-def test_the_page_on_kernels_has_the_models_numbers(kernels):
-    """Also check that additional adapters cost almost nothing, which is the purpose of fusing them."""
+def test_additional_adapters_cost_almost_nothing_by_the_model(kernels):
+    """That is the purpose of fusing them."""
     arguments = (kernels, kernel_model.registers(), 8192)
     modelled = {name: kernel_model.overhead(*arguments, *case) for name, case in kernel_model.cases(16)}
-    # PEFT has no dropout for experts.
-    cases = [(name, case) for name, case in kernel_model.cases(16) if "dropout" not in name]
-    of_experts = {name: kernel_model.experts_overhead(*arguments, *case) for name, case in cases}
-    page = (ROOT / "docs" / "kernels.md").read_text()
-    rows = re.findall(r"^\| (K = [^|]+?) \| ([\d.]+) % \|(?: ([\d.]+) %)? \|$", page, re.M)
-    shown = ("K = 1", "K = 4", "K = 8", "K = 1, dropout", "K = 4, dropout")
-    for column, shares in ((1, modelled), (2, of_experts)):
-        expected = {name: f"{100 * share:.1f}" for name, share in shares.items() if name in shown}
-        assert {row[0]: row[column] for row in rows if row[column]} == expected
     assert modelled["K = 4"] <= modelled["K = 1"] + 0.02
 
 

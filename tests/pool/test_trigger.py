@@ -12,7 +12,7 @@ from tsugi_kpool import KPoolLoraConfig, _native, ops
 from tsugi_kpool.pool.config import TRIGGERS
 from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
-PAGE = Path(__file__).parents[2] / "docs" / "triggers.md"
+PAGE = Path(__file__).parents[2] / "docs" / "pool.md"
 
 
 def rule(trigger="noise_scale", threshold=3.0, **fields):
@@ -85,9 +85,9 @@ def test_invalid_arguments_raise():
 
 
 def test_every_trigger_runs_and_is_documented():
-    headings = [line for line in PAGE.read_text().splitlines() if line.startswith("### trigger=")]
+    rows = [line for line in PAGE.read_text().splitlines() if line.startswith("| `trigger=")]
     assert typing.get_args(typing.get_type_hints(KPoolLoraConfig)["trigger"]) == tuple(TRIGGERS)
-    assert sorted(heading.split('"')[1] for heading in headings) == sorted(TRIGGERS)
+    assert sorted(row.split('"')[1] for row in rows) == sorted(TRIGGERS)
     for trigger in TRIGGERS:
         config = KPoolLoraConfig(aggregation_mode="buffer_convergence", trigger=trigger, lr_scaling="none")
         aggregator = StepwiseAggregator([[torch.nn.Parameter(torch.zeros(3))]], config)

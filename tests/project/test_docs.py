@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ast
 import functools
-import json
 import re
 import sys
 from pathlib import Path
@@ -29,8 +28,7 @@ from tsugi_kpool.backend.core.plan import IDLE
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 GITHUB = re.compile(r"https://(?:github|raw.githubusercontent).com/tsugiai/tsugi-kpool/(?:(?:blob|tree)/)?main/")
-RESULTS = ROOT / "benches" / "results"
-GUIDES = [ROOT / f"{name}.md" for name in ("CONTRIBUTING", "CHANGELOG", "SECURITY", "RELEASING")]
+GUIDES = [ROOT / f"{name}.md" for name in ("CONTRIBUTING", "CHANGELOG", "SECURITY", "RELEASING", "PATCHES")]
 EXTERNAL_FILES = {
     "adapter_config.json",
     "convert_hf_to_gguf.py",
@@ -47,8 +45,8 @@ EXTERNAL_FILES = {
 
 
 BLOCKS = {f"{page.name}:{line}": (page, line, block) for page in PAGES for line, block in blocks_of(page)}
-#: tests/gpu and test_how_to.py run the others.
-ON_TINY_MODELS = [name for name, (page, _, block) in BLOCKS.items() if '"cuda"' not in block and page.stem != "how-to"]
+#: tests/gpu runs the others.
+ON_TINY_MODELS = [name for name, (_, _, block) in BLOCKS.items() if '"cuda"' not in block]
 
 
 class Sentences(Dataset):
@@ -141,7 +139,7 @@ def offline(tmp_path, monkeypatch, request, precision):
     if "train.md" in request.node.name:  # a folder takes precedence over the Hub
         yield save_model("HuggingFaceTB/SmolLM2-135M-Instruct")
         return
-    if "gguf.md" in request.node.name:
+    if "ollama.md" in request.node.name:
         monkeypatch.setenv("OLLAMA_MODELS", "store")
         blob = Path(save_gguf("smollm2", "Q8_0")).read_bytes()
         yield add_to_store("store", "registry.ollama.ai/library/llama3.2/latest", model=blob)
@@ -150,7 +148,7 @@ def offline(tmp_path, monkeypatch, request, precision):
     monkeypatch.setattr(transformers.AutoTokenizer, "from_pretrained", lambda name: letter_tokenizer())
 
     kinds = [(transformers, "TrainingArguments", transformers.TrainingArguments)]
-    if "frameworks.md" in request.node.name:
+    if "recipes.md" in request.node.name:
         trl = pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
         # TRL imports lazily, so import the trainers before their argument classes are replaced.
         assert trl.SFTTrainer and trl.DPOTrainer and trl.DistillationTrainer
@@ -226,11 +224,9 @@ def test_links_resolve(page):
         assert not heading or heading in headings_of(target), f"{page.name} links to {link}"
 
 
-def test_readme_defines_each_link_that_it_uses():
-    text = (ROOT / "README.md").read_text()
-    defined = set(re.findall(r"^\[([^\]]+)\]: ", text, re.MULTILINE))
-    prose = re.sub(r"```.*?```|`[^`]*`|\n    [^\n]*", "", text, flags=re.DOTALL)
-    assert set(re.findall(r"\[([^\]]+)\](?![:(])", prose)) == defined
+def test_the_manual_stays_short():
+    assert sum(len(page.read_text().split()) for page in PAGES) <= 25_000
+    assert len((ROOT / "CONTRIBUTING.md").read_text().split()) <= 2_500
 
 
 FILE = re.compile(r"`([\w./-]+\.(?:rs|py|cu|cuh|h|cpp|md|toml|jsonl?|svg))`")
@@ -251,65 +247,6 @@ def test_named_files_and_tests_exist(page):
             assert any((ROOT / folder / name).exists() for folder in FOLDERS), f"{page.name} names {name}"
     for name in re.findall(r"`(test_\w+)`", text):
         assert name in DEFINED, f"{page.name} names {name}"
-
-
-def table_after(header: str) -> dict[str, list[str]]:
-    """Return the rows of the table in benchmark.md that starts with ``header``, by their first cell."""
-    _, _, *lines = (
-        (header + (ROOT / "docs" / "benchmark.md").read_text().split(header)[1]).split("\n\n")[0].splitlines()
-    )
-    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
-    assert len(rows) >= 4
-    return {name: cells for name, *cells in rows}
-
-
-def test_memory_table_matches_results():
-    theirs, ours, *peaks = json.loads((RESULTS / "layers" / "memory.json").read_text())["rows"]
-    text = (ROOT / "docs" / "benchmark.md").read_text()
-    assert f"{ours['bytes']:.1f} bytes per token, layer and hidden unit, against {theirs['bytes']:.1f}" in text
-    for row, (case, (_, peak)) in zip(peaks, table_after("| Model and device |").items(), strict=True):
-        assert case == row["case"] and peak.startswith(f"{row.get('reserved_gib') or row['resident_gb']:.1f} ")
-
-
-def test_readme_chart_and_its_caption_match_results():
-    families, labels = tables.families(), re.compile(r">([^<]+)</text>")
-    drawn = labels.findall(tables.CHART.read_text())
-    assert len(drawn) > 3 * len(families) and drawn == labels.findall(tables.families_chart())
-
-    speedups = [result["speedup"] for result in families.values()]
-    assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in (ROOT / "README.md").read_text()
-
-
-def test_readmes_results_are_those_of_the_benchmarks():
-    table = (ROOT / "README.md").read_text().partition("## Install")[0]
-    step = functools.partial(tables.figure, "trainer-zen3-compiled")
-    peaks = [step("peak_mb", contender=name) / 1000 for name in ("tsugi", "compiled")]
-    assert f"**{step('our_speedup', contender='compiled'):.1f}×** as fast" in table
-    assert "**{:.1f} GB** instead of {:.1f} GB".format(*peaks) in table
-
-    trl = [tables.figure(f"{method}-zen3", "over_fastest_trl", contender="manual") for method in ("sft", "dpo")]
-    assert "SFT is **{:.0f}×** as fast, and DPO **{:.0f}×**".format(*trl) in table
-
-
-def test_readmes_distributed_results_are_those_of_the_benchmarks():
-    table = (ROOT / "README.md").read_text().partition("## Install")[0]
-    stragglers = table_after("| Lost time recovered |")
-    recovered = [int(cell.rstrip("%")) for mode in ("local SGD", "Trainer, local SGD") for cell in stragglers[mode]]
-    assert f"**over {min(recovered) // 10 * 10}%**" in table
-
-    sent = {method: result["megabytes"] for _, _, method, _, _, result in tables.read_lines("sync/users-epyc.jsonl")}
-    assert f"**1/{sent['DDP'] / sent['in parts']:.0f}**" in table
-
-
-def test_readmes_operator_is_that_of_the_benchmark():
-    files = (RESULTS / "operators").glob("zen1-*.json")
-    rows = [row for file in files for row in json.loads(file.read_text())["rows"]]
-    speedups = [
-        min(*row["eager_s"].values(), row["compiled_s"]) / row["seconds"]
-        for row in rows
-        if (row["operator"], row["size"]) == ("lora_delta", "large")
-    ]
-    assert f"**{min(speedups):.1f}×** to **{max(speedups):.1f}×** as fast" in (ROOT / "README.md").read_text()
 
 
 def test_generated_tables_match_results():

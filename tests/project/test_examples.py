@@ -39,6 +39,19 @@ def test_instruct_learns_the_given_rows(tmp_path, monkeypatch, capsys):
     assert "my-adapter/merged gives 1 of 1 answers" in capsys.readouterr().out
 
 
+def test_embeddings_learn_the_names(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    before, after = load("embeddings").main()
+    assert before < after == 4
+
+
+@pytest.mark.exhaustive
+def test_each_topic_keeps_its_answers(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert load("topics").main() == [2, 2, 2]
+    assert Path("cafe", "adapter_config.json").exists()
+
+
 def test_direct_ops_learns_and_measures():
     module = load("direct_ops")
     result = module.main(steps=8)

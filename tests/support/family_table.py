@@ -13,7 +13,7 @@ from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.rewrites.base import grants
 from tsugi_kpool.finetuning.gguf.families import UnsupportedError, decoder_of
 
-PAGE = DOCS / "coverage.md"
+PAGE = DOCS / "support.md"
 HEADER = (
     "| Family | Packing | CPU kernels besides LoRA and matmuls | Fused `generate` | GGUF |\n" + "| --- " * 5 + "|\n"
 )

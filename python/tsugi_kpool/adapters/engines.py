@@ -1,6 +1,18 @@
 """Limitations of inference engines that affect an exported or merged adapter.
 
 Based on the sources of vLLM 0.35, SGLang 1.0.1, llama.cpp b9222 and Ollama as of August 2026.
+
+Some engines drop part of an adapter without an error:
+
+- SGLang fuses q/k/v and gate/up, and skips or fails on incomplete groups.
+- TGI applies a layer type only if every block has it, which rules out ``layers_to_transform``.
+- llama.cpp ignores ``use_rslora`` in its own converter. Its server reuses cached prompts across adapters unless started
+  with ``--cache-ram 0``.
+- Ollama permutes ``q_proj`` and ``k_proj`` when it converts a safetensors adapter, and takes no adapter since 0.34.1.
+  Give it the merged model.
+
+vLLM rejects fully trained tensors except for a classifier's head, SGLang and TGI ignore them, and llama.cpp ignores
+norms and rejects the others.
 """
 
 from collections.abc import Mapping

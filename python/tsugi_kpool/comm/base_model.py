@@ -3,6 +3,10 @@
 Hashes cannot tell, because rounding and quantization depend on the processor and on the number of threads. So each
 frozen weight is described in two ways. A few of its values reveal a small change of all values, also across formats.
 Its products with fixed random signs reveal a change of any part.
+
+Relative to a weight's norm, the comparison detects a change of about 0.1% in one dtype (0.02% in float32), 1% between
+dtypes, and 3% of the values in one quantized format. Between a quantized format and another, it detects only what the
+few values show.
 """
 
 import contextlib

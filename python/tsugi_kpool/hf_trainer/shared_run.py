@@ -2,6 +2,12 @@
 
 ``state.global_step`` keeps counting a worker's own steps. The schedule follows :attr:`SharedRun.step` instead: the step at
 which one ``Trainer`` alone would be as far as the run. The checkpoints record it, so that any number of workers can continue.
+
+A dead worker's rows go to the others, so an epoch misses none. A few are trained twice, and more after an outage, in
+which each worker continues with the whole batch. A worker that is killed loses the deltas that it had not sent yet:
+about two steps' worth, or more under compression.
+
+At the end, each worker waits up to 10 s plus three syncs for the others, so that all have the same adapter.
 """
 
 import inspect

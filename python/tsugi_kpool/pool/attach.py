@@ -1,4 +1,13 @@
-"""The part of ``attach`` that needs a ``KPoolLoraConfig``."""
+"""The part of ``attach`` that needs a ``KPoolLoraConfig``.
+
+A manually built pool consists of plain LoRA adapters named ``adapter_0``, ``adapter_1``, …, and is attached with
+``attach(model, config=KPoolLoraConfig(...))``. PEFT freezes added adapters, so call ``attach(model,
+config=config).close()`` once before you create the optimizer. Such a pool exports ``modules_to_save`` and trained
+tokens only with ``"per_adapter"``, and trained biases only with the other modes.
+
+Under ``Trainer``, it needs ``KPoolCallback(config)``, and ``trainer.create_optimizer()`` before a resume. DDP's
+``static_graph`` is not supported.
+"""
 
 from typing import Any
 

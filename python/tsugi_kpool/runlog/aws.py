@@ -1,4 +1,9 @@
-"""Reads the credentials, region and endpoint of an S3 store from the AWS environment variables and shared files."""
+"""Reads the credentials, region and endpoint of an S3 store from the AWS environment variables and shared files.
+
+``AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true`` or the profile's ``addressing_style = virtual`` puts the bucket into the host
+name, as Alibaba and Tencent require. ``AWS_CA_BUNDLE`` or ``ca_bundle`` adds certificate authorities. The region of R2
+is ``auto``.
+"""
 
 import configparser
 import json

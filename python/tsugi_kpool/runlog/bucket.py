@@ -1,4 +1,10 @@
-"""The storage calls on an S3-compatible bucket."""
+"""The storage calls on an S3-compatible bucket.
+
+Credentials that never worked fail at once. Later, refused access, a redirect or an untrusted certificate is an outage:
+the worker keeps training and retries. It rereads refused credentials from its profile, but keys in environment
+variables need a restart. Joining and flushing give up only when no transfer has advanced for ``sync_timeout_s``, and
+uploads need at least 8 kbit/s.
+"""
 
 import contextlib
 import dataclasses

@@ -12,6 +12,11 @@ stored run's. If a finished run has met its plan, the worker only reads the resu
     another history without steps                  starts a new run, if it brings a trained adapter; or joins
     another history, and the worker has no steps   joins; or starts a new run, if that run is stopped and unlike its own
     another history, and both have steps           is refused; or starts a new run, if that run has no workers
+
+A run has workers if it shows a heartbeat, which takes up to 8 s or six sync intervals to observe. A process whose
+``train()`` has raised counts as a worker until it exits or calls the callback's ``abort(error)``.
+
+If a running worker finds its address taken by an unrelated run, it saves its adapter, and the error names the folder.
 """
 
 from collections.abc import Mapping

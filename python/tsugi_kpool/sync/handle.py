@@ -1,4 +1,12 @@
-"""``Sync``: the training loop's handle for local SGD."""
+"""``Sync``: the training loop's handle for local SGD.
+
+With an NCCL-only process group, a rank that dies before ``attach`` is noticed only at the timeout. With ``group=`` over
+NCCL, all ranks of the job must call ``attach`` together.
+
+A rank that has fewer steps returns from ``close()`` when all have ended. Right after a flush, it waits only 30 s for
+the others to continue. If a rank ends without a flush, those behind it take their steps up to its last one without
+syncs, and warn.
+"""
 
 from __future__ import annotations
 

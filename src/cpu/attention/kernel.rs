@@ -1,4 +1,7 @@
 //! Chooses the instructions of attention's matmuls, by the table and the rules of the frozen matmuls (`cpu::choice`).
+//!
+//! Attention uses no int8, not even for keys with small probabilities. Those would need a scale for each block, which costs about
+//! as much as int8 would save.
 
 #[cfg(target_arch = "x86_64")]
 use super::paired::Paired;

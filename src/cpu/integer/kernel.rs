@@ -1,4 +1,18 @@
 //! The integer kernels that this CPU can run, each checked against a scalar reference before its first use.
+//!
+//! # Adding a kernel
+//!
+//! These steps add an instruction set to the integer GEMMs. `src/cpu/integer/arm.rs` is the shortest example.
+//!
+//! 1. Detect the instructions in `src/cpu/features.rs`, and name them in `Instructions` in `src/cpu/integer/mod.rs`.
+//! 2. Write the microkernel, which multiplies one packed tile. `src/cpu/integer/int16.rs` and `src/cpu/integer/int8.rs` define
+//!    its operands.
+//! 3. List it in `candidates` in `src/cpu/integer/kernel.rs`, and call it there. It is then checked against a scalar reference
+//!    before its first use, and `src/cpu/integer/tests.rs` compares it with float64 on a CPU that can run it.
+//! 4. Give its class of CPU a row in `src/cpu/choice.rs`.
+//! 5. Measure it with `cargo bench --bench frozen`, and then in a whole step with `python -m benches trainer`.
+//!
+//! A kernel with operands of its own gets a folder, as `src/cpu/amx/` does.
 
 use super::int8::{self, NARROW};
 use super::pack::{Packed, Side};

@@ -1,8 +1,6 @@
 """Which layers and passes the backend runs in int8, and the table of kernels."""
 
 import copy
-import re
-from pathlib import Path
 
 import pytest
 import torch
@@ -13,7 +11,6 @@ from support.peft_models import TwoLinears, lora_model, tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.backend.frozen import quantized
 
-ROOT = Path(__file__).parents[3]
 WIDTH = 256
 needs_int8 = pytest.mark.skipif(len(quantized.INT8_KERNELS) < 3, reason="the int8 GEMM is not the default here")
 
@@ -146,13 +143,3 @@ def test_switch_is_read_from_the_environment(monkeypatch):
     monkeypatch.setenv("TSUGI_KPOOL_INT8", "on")
     with pytest.raises(ValueError, match="TSUGI_KPOOL_INT8 is 'on', expected one of 'off', 'backward', 'all'"):
         ops.native.build_info()
-
-
-def test_documented_table_equals_the_native_one():
-    source = (ROOT / "src/cpu/choice.rs").read_text()
-    native = {}
-    for name, *passes in re.findall(r'row\("([^"=]+)", +\[(.+?)\], +\[(.+?)\]\)', source):
-        native[name] = [" / ".join(pair) for pair in zip(*(re.findall(r"\w+", cells.lower()) for cells in passes))]
-    lines = [line.strip("| ").split(" | ") for line in (ROOT / "docs/precision.md").read_text().splitlines()]
-    documented = {cells[0].strip(" |"): [c.strip("| ") for c in cells[-3:]] for cells in lines if " / " in cells[-1]}
-    assert len(native) > 5 and documented == native

@@ -10,7 +10,7 @@ use std::process::Command;
 /// The first words of the instructions by which threads exchange values or wait for each other.
 const ACROSS_LANES: &str =
     "activemask atom bar barrier cp ldmatrix match mma movmatrix red redux shfl stmatrix vote";
-/// Ours that the others' kernels lack. docs/kernels.md lists them too.
+/// Ours that the others' kernels lack.
 const UNCHECKED: [&str; 1] = ["bar.warp.sync"];
 
 fn across_lanes(ptx: &str) -> BTreeSet<String> {

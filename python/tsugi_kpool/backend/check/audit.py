@@ -26,7 +26,7 @@ _EPILOGUE = "bias and adapter of an int8 GEMM"
 _INT8_EXPERTS, _OTHER_EXPERTS = "int8 experts", "experts"
 _SPARSE, _SCREENED = "sparse output layer", "screened logits"
 _ATTENTION = "16-bit attention"
-#: The relative errors up to which a call agrees. docs/precision.md has those of pretrained models.
+#: The relative errors up to which a call agrees.
 _BOUNDS = {
     _INT8: 0.06,
     _OTHER_GEMM: 0.02,

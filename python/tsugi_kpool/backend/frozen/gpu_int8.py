@@ -2,6 +2,9 @@
 
 A call must be part of a pass that ``rewrites/int8_forward.py`` has admitted, and of a size at which the device's
 self-test has found int8 faster.
+
+No int8 copy of a weight is kept, because it could not follow an edit through ``.data``. The first tokens are multiplied
+by the stored weight, because the int8 weight moves the predictions several times as far.
 """
 
 import math

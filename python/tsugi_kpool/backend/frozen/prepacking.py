@@ -2,6 +2,9 @@
 
 The kernels compare a checksum of a weight on every use of its copy (``src/cpu/integer/kept.rs``), so a copy is never
 stale. This module only says which weights to keep, and ends that when their memory is freed.
+
+The copies take up to 3.25 more bytes per weight, and pay only for a wide model with few tokens in a pass, so no command
+keeps them. After moving or casting the model, the option must be passed again.
 """
 
 import weakref

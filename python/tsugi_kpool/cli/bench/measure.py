@@ -1,4 +1,8 @@
-"""Checks one case, and times it beside its peers and its limit."""
+"""Checks one case, and times it beside its peers and its limit.
+
+A peer may use oneDNN and float32 sums, but may not round the adapters. A limit can be exceeded, because it is measured
+with torch's kernels, and a working set that fits into a cache is held to that cache's speed.
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -1,4 +1,8 @@
-"""Stream the rows of CSV and TSV files. A row that does not fit the header is an error."""
+"""Stream the rows of CSV and TSV files. A row that does not fit the header is an error.
+
+A TSV file may leave quotation marks unquoted. A table of two columns whose first cell is a sentence is read as
+questions and answers without a header.
+"""
 
 import csv
 import itertools

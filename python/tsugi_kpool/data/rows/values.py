@@ -1,4 +1,8 @@
-"""Convert the values of a row to text or to lists. Table cells are cleaned, and other strings are left as they are."""
+"""Convert the values of a row to text or to lists. Table cells are cleaned, and other strings are left as they are.
+
+Strings in JSON and Parquet are trained exactly as they are. Table cells and text files are stripped and normalized to
+NFC, and their no-break spaces become spaces; a block of indented lines keeps its indentation.
+"""
 
 import ast
 import datetime

@@ -2,6 +2,10 @@
 
 The prompt is the template's generation prompt for the history. The template then renders a placeholder in place of the
 answer, which shows the markup around it. So the answer itself is never trimmed, escaped or dropped.
+
+Qwen3.5's prompt for thinking opens the reasoning itself, and a server would return an answer that does not close it as
+an empty reply. With such a template and mostly answers without reasoning, half of a step's rows are therefore trained
+with thinking on and an empty reasoning.
 """
 
 import re

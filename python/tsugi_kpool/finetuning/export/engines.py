@@ -1,4 +1,18 @@
-"""Add to a merged model what llama.cpp and Ollama need, and give the commands that run it there."""
+"""Add to a merged model what llama.cpp and Ollama need, and give the commands that run it there.
+
+The engines are known to differ from transformers in these ways:
+
+- llama.cpp b9222 does not normalize Qwen's text to NFC, or strip whitespace beside Phi-4's special tokens. For Tekken
+  and Phi-4-mini, it knows only ASCII letter case, and splits words at combining marks, as in Hindi or Thai. With Llama
+  2 or Mistral, start a raw prompt with a space. After Phi-3's special tokens, it strips only the whitespace of ASCII,
+  whereas training strips all.
+- Ollama 0.24 has its own code for the newer families. It differs with Qwen 3's YaRN, in Qwen3.5's combining marks, in
+  runs of whitespace, and at the edge of a sliding window. For Gemma 4, it replaces the template by its own, and chooses
+  that of the large models if the name contains a size such as ``31b``.
+- With ``--gguf none``, the Modelfile names the safetensors. Ollama's own converter misreads several families and RoPE
+  settings, and 0.34.1 removed it.
+- The engines round the limits of gpt-oss's YaRN ramp, which transformers does not.
+"""
 
 import functools
 import os

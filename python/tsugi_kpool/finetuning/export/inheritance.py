@@ -1,4 +1,9 @@
-"""Decide what a merged model inherits from a base in GGUF, and name what it cannot."""
+"""Decide what a merged model inherits from a base in GGUF, and name what it cannot.
+
+A merged model from Ollama is its base with new weights, the trained system prompt and greedy sampling. With a
+``--chat-template`` that gives other prompts, it gets a Go translation of that template instead, without tools or code
+completion. Such a translation also keeps the date of the export, if the template prints one.
+"""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

@@ -1,4 +1,9 @@
-"""Decode the weights of a GGUF model once, on a GPU that has room for them. It then runs as a dense model does."""
+"""Decode the weights of a GGUF model once, on a GPU that has room for them. It then runs as a dense model does.
+
+``train`` decodes if that leaves room for the optimizer, the loss and a pass. The other commands do so if the weights
+take at most 3/4 of the free memory. Otherwise each pass decodes one layer at a time, and generation does so for each
+token. Types that only the CPU can decode are decoded once if they fit, even if the others do not.
+"""
 
 from collections.abc import Iterator, Sequence
 

@@ -1,4 +1,9 @@
-"""Add a new LoRA adapter to the layers of a model's language model that the user's names select."""
+"""Add a new LoRA adapter to the layers of a model's language model that the user's names select.
+
+``all-linear`` combines with other names, as in ``--lora-target-modules all-linear lm_head``. In an MoE model,
+``experts`` selects the routed experts. So do ``gate_proj``, ``up_proj`` and ``down_proj``, except with dropout or DoRA,
+which PEFT does not offer for them. In Mamba models, ``all-linear`` leaves out ``out_proj``.
+"""
 
 from collections.abc import Collection
 from typing import Any

@@ -1,4 +1,8 @@
-"""Turn the logits of a row into its set of labels, with a threshold that is fitted to held-out rows."""
+"""Turn the logits of a row into its set of labels, with a threshold that is fitted to held-out rows.
+
+If every training row has a label, the likeliest label always applies. The printed score is cross-validated: each tenth
+of the rows is answered with the threshold of the others. A later ``evaluate`` on the same ``--eval-data`` is not.
+"""
 
 from typing import NamedTuple
 

@@ -1,4 +1,9 @@
-"""Score a model on rows that it was not trained on, beside the untrained model and a baseline."""
+"""Score a model on rows that it was not trained on, beside the untrained model and a baseline.
+
+Held-out rows are never training rows: copies of them are dropped, and for labels and JSON so are rows with the same
+prompt. Labels are held out in proportion, and each keeps at least one training row. Of ``--eval-data``, up to 5,000
+rows are scored, without those that were trained.
+"""
 
 import json
 import math
@@ -20,7 +25,7 @@ TRAINED_ROWS = "train_rows.json"
 _MAX_ROWS, _MAX_CHARACTERS = 20_000, 4_000_000
 EMBEDDING_ADVICE = (
     "For the similarity of two texts, tune the embeddings with sentence-transformers instead: "
-    "https://github.com/tsugiai/tsugi-kpool/blob/main/docs/how-to.md#tune-an-embedding-model"
+    "https://github.com/tsugiai/tsugi-kpool/blob/main/examples/embeddings.py"
 )
 
 

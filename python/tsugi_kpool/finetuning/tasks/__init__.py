@@ -1,4 +1,18 @@
-"""What differs between a causal language model and an encoder. ``base.py`` is the interface."""
+"""What differs between a causal language model and an encoder. ``base.py`` is the interface.
+
+A task is what ``train`` teaches a kind of model. For a new kind of answer of an encoder, it is enough to add a
+``Problem`` with its targets and its loss to ``finetuning/tasks/problems.py``, and its metrics to
+``finetuning/scoring/metrics.py``. Otherwise:
+
+1. Subclass ``Task`` from ``finetuning/tasks/base.py``. It turns rows into tokens, chooses the recipe, loads and adapts
+   the model, and scores it. Its collator computes the loss. ``finetuning/tasks/language_modeling.py`` is the shorter
+   example.
+2. Return it from ``task_for`` in ``finetuning/tasks/__init__.py``. Put what differs between tasks into a method of
+   ``Task``, instead of asking for the task elsewhere.
+3. If an existing command would now train differently, add a format to ``data/rows/formats.py``, so that stored runs
+   continue as they began.
+4. Test that random labels score at chance, and that ``train``, ``evaluate`` and ``predict`` make the same tokens.
+"""
 
 from ...data import Report
 from ...data.rows.formats import CURRENT, RunFormat

@@ -66,7 +66,7 @@ _TIMED_ROWS = 8
 
 
 class Classification(Task):
-    """docs/benchmark.md has the data on which this recipe was chosen."""
+    """This recipe was chosen on the first six data sets of ``python -m benches classifiers``."""
 
     UNTRAINED = "frozen encoder"
     LOSS_UNIT = "row"

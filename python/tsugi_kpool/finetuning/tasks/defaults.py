@@ -1,4 +1,4 @@
-"""The settings of a run whose user has not chosen them. docs/benchmark.md has the measurements."""
+"""The settings of a run whose user has not chosen them. ``python -m benches tasks`` measures them."""
 
 import math
 

@@ -1,4 +1,4 @@
-"""Turn the rows of a step into varied examples, so that memorized facts hold in use. docs/benchmark.md has the effects.
+"""Turn the rows of a step into varied examples, so that memorized facts hold in use.
 
 - Half of the questions lose and gain a few words, so that the model learns their subject and not their wording.
 - Some rows follow each other in one conversation, as they do in ``chat`` and in Ollama.

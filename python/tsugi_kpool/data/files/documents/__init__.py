@@ -1,4 +1,8 @@
-"""Read PDF, Word and HTML files as lines of Markdown, in which headings, lists and tables survive."""
+"""Read PDF, Word and HTML files as lines of Markdown, in which headings, lists and tables survive.
+
+A page's external style sheets are not read. In a folder, a file that cannot be read is left out with a warning. If the
+folder has a table that can be trained, these files are read only for ``--goal answer``.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,14 @@
-"""Decide once for a column whether it holds one label, a set of labels or a number in each row."""
+"""Decide once for a column whether it holds one label, a set of labels or a number in each row.
+
+- Sets. A comma, a semicolon, a vertical bar or a line break separates labels if they recur around it. A space, ``/``,
+  ``+`` or ``&`` does so only if most cells combine others. An empty cell, ``[]`` and ``none`` mean that no label
+  applies, so remove rows that you have not labeled yet.
+- Numbers. They may have a currency or one other unit, thousands separators, and a decimal comma. ``12.5%`` is 12.5. A
+  workbook gives its stored numbers, and not their rounded display. Of whole numbers, ``stars`` from 1 to 5 become
+  labels, and so do 77 class indexes that occur about equally often. A ``price`` from 20 to 900 becomes a number.
+- Missing values. An empty cell, and ``NA`` or the like among numbers, skip their row with a warning. So does a number
+  that is the total of all others.
+"""
 
 import json
 import math

@@ -1,4 +1,22 @@
-"""The model families that are read from GGUF files and written to them."""
+"""The model families that are read from GGUF files and written to them.
+
+To add a family:
+
+1. Subclass ``Decoder`` from ``finetuning/gguf/families/decoder.py``, and list it in
+   ``finetuning/gguf/families/__init__.py``. ``Granite`` in ``finetuning/gguf/families/dense.py`` is a short example.
+   The tensor names come from the ``gguf`` package. A family with experts also inherits from ``Mixture`` in
+   ``finetuning/gguf/families/experts.py``.
+2. Read the architecture's file in llama.cpp. Write each key that it reads in ``own_metadata``, and refuse a config that
+   differs from a value that it fixes. ``rearrange`` changes the values of a tensor, and ``parts`` renames or splits
+   one. ``own_fields`` builds the config from a file, which is accepted only if ``own_metadata`` then gives the same
+   values.
+3. If the tokenizer has a new pattern, add it to ``finetuning/gguf/text/pre_tokenizers.py``.
+4. Add a tiny model to ``tests/support/families.py``, in which every setting has an effect within 96 tokens. The tests
+   then compare its tokens and log-probabilities in llama.cpp and Ollama with those of transformers.
+5. Add the metadata of a published file to ``tests/support/published.py``, and its tensors to
+   ``tests/support/published_files.py``. The tests then train on that file. Regenerate the manual's table with ``python
+   -m tools.tables``.
+"""
 
 from transformers import PretrainedConfig
 

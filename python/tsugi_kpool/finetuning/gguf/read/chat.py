@@ -1,4 +1,17 @@
-"""Give the tokenizer of a GGUF model a Jinja template for the prompts that its engine sends."""
+"""Give the tokenizer of a GGUF model a Jinja template for the prompts that its engine sends.
+
+A Go template with ``define``, with a function that is not known, with over 200,000 characters (2 million in Jinja) or
+with over 100 nested blocks is replaced by the file's template, with a warning. So is one whose calls of ``print`` or
+``eq`` are nested so deeply that an operand has over 1,000 characters in Jinja. A Modelfile may have 10 million
+characters. No template is guessed: if the model has none that can be used, pass ``--chat-template``.
+
+Two things depend on Ollama's version:
+
+- Ollama 0.24 prints a whole tool, as Llama's templates do, as a Go struct, and 0.30 and later print JSON. Training uses
+  JSON if the store has ``manifests-v2``.
+- From 0.30 on, Ollama prefers the file's template if that has more capabilities. ``train`` warns if the prompts then
+  differ.
+"""
 
 from collections.abc import Iterator
 

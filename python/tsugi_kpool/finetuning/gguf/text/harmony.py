@@ -1,6 +1,9 @@
 """Write the answers of gpt-oss, whose Go template renders a last answer only as text that the model continues.
 
 That template then also leaves the earlier answers and the reasoning unclosed. So it renders only the prompt here.
+
+Each answer is trained in the channels that Ollama reads. Thinking is on at the level ``medium``, or off. Tools must be
+named with letters, digits and underscores, because Ollama replaces other characters before it builds the prompt.
 """
 
 from pathlib import Path

@@ -35,7 +35,7 @@ from ...planning.plan import Plan
 from ...planning.prompts import template_with
 from ...planning.steps import LEAST_GROWN_STEPS
 
-#: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
+#: Within these limits, local SGD stays close to one process. See ``python -m benches workers``.
 TO_GENERALIZE = Limits(steps=LEAST_GROWN_STEPS, rows=2)
 _WITH_FIXED_BATCH = TO_GENERALIZE._replace(steps=math.inf)
 
