@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from ..core.sharding import whole
+from ..core.sharding import is_shard, whole
 
 
 class Ranks:
@@ -42,10 +42,6 @@ class Ranks:
         """After a pass without gradients, the outermost module keeps gathered copies in place of its parameters."""
         for module in self._sharded:
             module.reshard()
-
-
-def is_shard(parameter: Tensor) -> bool:
-    return hasattr(type(parameter), "full_tensor")
 
 
 @torch.no_grad()

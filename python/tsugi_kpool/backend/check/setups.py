@@ -12,10 +12,10 @@ from peft.tuners.lora import LoraLayer, LoraModel
 from torch import Tensor, nn
 
 from ..core.plan import is_linear
-from ..core.sharding import whole
+from ..core.sharding import is_shard, whole
 from ..frozen.quantized import HALF
 from ..rewrites.probing.probe import noise
-from .ranks import is_shard, write_shard
+from .ranks import write_shard
 from .steps import autocast_dtypes, devices_of, generator_states, set_generator_states
 
 #: The rounding that ``torch.set_float32_matmul_precision`` allows: that of TF32 and of bfloat16.

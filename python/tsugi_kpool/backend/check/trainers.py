@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
-from .ranks import is_shard
+from ..core.sharding import is_shard
 from .steps import Batch, LossFunction, autocast_dtypes, devices_of
 
 if TYPE_CHECKING:

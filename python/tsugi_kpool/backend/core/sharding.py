@@ -53,10 +53,16 @@ def is_offloaded(weight: Tensor) -> bool:
     return mesh is not None and mesh.device_type != weight.device.type
 
 
+def is_shard(weight: Tensor) -> bool:
+    """Return whether this is a rank's part of a weight of FSDP2."""
+    return hasattr(type(weight), "full_tensor")
+
+
 def whole(weight: Tensor) -> Tensor:
     """Gather a weight of FSDP2, which every rank must do at the same time. Return any other as it is."""
-    gather = getattr(type(weight), "full_tensor", None)
-    return weight if gather is None else nn.Parameter(gather(weight.detach()), requires_grad=False)
+    if not is_shard(weight):
+        return weight
+    return nn.Parameter(weight.detach().full_tensor(), requires_grad=False)  # type: ignore[attr-defined]
 
 
 def gather_by_blocks(backbone: nn.Module) -> None:
