@@ -158,7 +158,8 @@ def test_load_gguf_decodes_if_there_is_room_and_the_base_stays_recognizable(monk
 def test_formats_that_need_the_cpu_are_decoded_first(monkeypatch):
     base = Step(weights=("IQ4_NL", "Q4_0")).models()[0].get_base_model()
     monkeypatch.setattr(decoding, "free_memory", lambda _: 0)
-    with pytest.warns(match="IQ4_NL weights do not fit on cuda:0 in b?float16"):
+    dtype = "bfloat16" if torch.cuda.get_device_capability() >= (8,) else "float16"
+    with pytest.warns(match=f"IQ4_NL weights do not fit on cuda:0 in {dtype}"):
         decoding.decode_if_room(base)
 
     weights = [base.get_parameter(name) for name in quantized(base)]

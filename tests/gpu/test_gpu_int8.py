@@ -151,7 +151,8 @@ def test_the_projections_of_one_input_share_a_matmul_and_the_activation_writes_i
 
     # The first layer's input needs no gradient. A column is measured and then written.
     launches = {name.split("_")[2]: count for name, count in calls.counts().items() if "tsugi_int8" in name}
-    matmul = "scale" if IS_T4 else "hopper" if "hopper" in launches else "matmul"
+    has_warpgroups = torch.cuda.get_device_capability() in selftest_int8.HOPPERS
+    matmul = "scale" if IS_T4 else "hopper" if has_warpgroups else "matmul"
     assert launches == {"rows": (3 + 7) + 2, "gated": 2, "columns": 2 * 4, matmul: 4 + 4}
     assert not has_called("lora_expand")
 

@@ -158,6 +158,7 @@ def test_uneven_segments_attend_in_groups_with_little_padding(has_prefix):
         varlen.attend(kernel, states, segments, varlen.Options(0.3)) for kernel in (varlen._efficient, varlen._flash)
     ]
     assert worst_error(both[:1], both[1:]) < 1e-2  # on a device, these two kernels round differently
+    assert torch.equal(*both) or not IS_STAND_IN
 
 
 @once_as(75, 80)
