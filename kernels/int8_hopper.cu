@@ -1,4 +1,5 @@
-// The matmul of int8_matmul.cu for sm_90, whose tensor cores reach their full rate only with a warpgroup's instructions.
+// The matmul of int8_matmul.cu for sm_90, whose tensor cores reach their full rate only with a warpgroup's
+// instructions.
 //
 // Each multiprocessor has one block, which computes tile after tile of 128 x 256 values. One thread copies the operands
 // into a ring of stages, 128 bytes of the depth at a time, and so works ahead during an epilogue. Two warpgroups each
@@ -39,7 +40,9 @@ struct Tile {
 // stay in the L2 cache. A block whose rows lie below the result still copies for its partner.
 template <class Use>
 TSUGI_DEVICE void each_tile(const Int8Result& result, Use&& use) {
-  const auto tiles_of = [&](int index) { return (result.outputs[index].columns + HOPPER_COLUMNS - 1) / HOPPER_COLUMNS; };
+  const auto tiles_of = [&](int index) {
+    return (result.outputs[index].columns + HOPPER_COLUMNS - 1) / HOPPER_COLUMNS;
+  };
   const int second = tiles_of(0), third = second + tiles_of(1), across = third + tiles_of(2);
   const int down = (result.rows + HOPPER_CLUSTER * HOPPER_ROWS - 1) / (HOPPER_CLUSTER * HOPPER_ROWS);
 
@@ -99,14 +102,16 @@ struct HopperEpilogue {
 #pragma unroll
     for (int part = 0; part < 2; ++part) h[part] = output.load_ranks(output.h, row_to_read(part), step);
 #pragma unroll
-    for (int i = 0; i < 4; ++i) b[i] = output.load_ranks(output.b, column_to_read(64 * i + row_of_weight(own() / 4)), step);
+    for (int i = 0; i < 4; ++i)
+      b[i] = output.load_ranks(output.b, column_to_read(64 * i + row_of_weight(own() / 4)), step);
   }
 
   TSUGI_DEVICE void prefetch_base() const {
     if (!output.base_pitch) return;
     const T* base = static_cast<const T*>(output.base) + column_to_read(threadIdx.x % 4 * 64);
 #pragma unroll
-    for (int part = 0; part < 2; ++part) prefetch_to_l2(base + static_cast<size_t>(row_to_read(part)) * output.base_pitch);
+    for (int part = 0; part < 2; ++part)
+      prefetch_to_l2(base + static_cast<size_t>(row_to_read(part)) * output.base_pitch);
   }
 
   TSUGI_DEVICE void share(int step) const {
