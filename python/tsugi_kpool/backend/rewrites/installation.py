@@ -13,7 +13,7 @@ from transformers import PreTrainedModel
 from ..core import sharding
 from ..core.calls import CALLS
 from ..core.plan import is_ordinary_call, original_class
-from . import compiled, table
+from . import compiled, table, walks
 from .backbones import find_backbones
 from .base import small_passes
 from .base.arguments import by_name
@@ -81,9 +81,9 @@ def methods_for(module: nn.Module) -> dict[str, Callable[..., object]]:
 
     backbones = find_backbones(module)
     if module in backbones:
-        methods = {"forward": _backbone_forward(cls), "_apply": _releasing_apply(cls)}
+        methods = {"forward": _backbone_forward(cls), "_apply": _releasing_apply(cls)} | walks.methods_of_backbone(cls)
     elif module.base_model in backbones:
-        methods = model_methods(cls)
+        methods = model_methods(cls) | walks.methods_of_model(cls)
         return methods | {"forward": compiled.leaving_for_trainers(_as_outer_call(methods["forward"]))}
     else:  # such as an encoder-decoder
         methods = {"forward": functools.wraps(cls.forward)(_own_code_of(cls))}
