@@ -3,6 +3,8 @@
 import copy
 import functools
 import threading
+from collections import Counter
+from unittest import mock
 
 import peft
 import pytest
@@ -13,7 +15,7 @@ from datasets import Dataset
 from torch.nn.parallel import DistributedDataParallel
 
 import tsugi_kpool
-from gpu_steps import HALF, IS_T4, LEAN, SIZES, Step, once_as, paths_of_a_real_model, trained, worst_error
+from gpu_steps import HALF, IS_T4, LEAN, SIZES, Step, once_as, only_as, paths_of_a_real_model, trained, worst_error
 from graph_steps import (
     EAGER_PASSES,
     Pair,
@@ -22,6 +24,7 @@ from graph_steps import (
     gradients_of,
     loss_of,
     one_step,
+    reasons,
     replays,
 )
 from observed import calls
@@ -30,7 +33,8 @@ from support.causal_models import tiny_model
 from support.chat_models import byte_tokenizer
 from support.thread_ranks import run_ranks
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.rewrites.graphs import capture
+from tsugi_kpool.backend.rewrites.graphs import capture, sizes
+from tsugi_kpool.backend.rewrites.layers import cudnn
 
 WINDOW = {} if IS_T4 else dict(sliding_window=8)  # for which a T4 has no kernel
 FLOAT32 = dict(dtype=torch.float32, autocast=False)
@@ -112,6 +116,45 @@ def test_setup(name):
 def test_shape_of_the_batch(name):
     options, shape = SHAPES[name]
     assert_replays_equal(Pair(Step(options=options)), **shape)
+
+
+def equal_rows(seed, rows=2):
+    ids = torch.randint(6, 1500, (rows, 64 // rows), generator=torch.Generator().manual_seed(seed)).cuda()
+    return dict(input_ids=ids, labels=ids)
+
+
+def captured_on_equal_rows(step, monkeypatch):
+    monkeypatch.setattr(sizes, "_FEWEST_UNFILLED", 64)
+    pair = Pair(step)
+    for seed in range(EAGER_PASSES + 1):
+        loss_of(pair.model, equal_rows(seed))
+    assert replays(pair.report) == 1, reasons(pair.report)
+    return pair
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    "step", [Step(checkpointing="plain"), Step("mistral", dict(sliding_window=8))], ids=["plain", "window"]
+)
+def test_equal_rows_of_a_usual_size_get_no_fillers_and_a_graph_of_their_own(step, monkeypatch):
+    pair = captured_on_equal_rows(step, monkeypatch)
+    assert_equal_within_rounding(*pair.steps(equal_rows(7)))
+    assert (replays(pair.report), pair.report.packed_share) == (2, 1)
+
+    for other in (equal_rows(8, rows=4), chat_batch(8, (12, 9))):
+        assert_equal_within_rounding(*pair.steps(other))
+    assert replays(pair.report) == 2
+
+
+@only_as(90)
+def test_a_graph_of_long_rows_takes_cudnn_where_new_shapes_avoid_it(monkeypatch):
+    monkeypatch.setattr(cudnn, "_LONG_ROW", 32)
+    monkeypatch.setattr(cudnn, "_passes", Counter())
+    enabled = mock.Mock(wraps=cudnn._enabled)
+    with cudnn.avoiding(), mock.patch.object(cudnn, "_enabled", enabled):
+        pair = captured_on_equal_rows(Step(fields=dict(num_hidden_layers=1)), monkeypatch)
+        assert enabled.call_args.args == (True,)
+        assert_equal_within_rounding(*pair.steps(equal_rows(7)))
 
 
 @once_as(75, 80)

@@ -16,8 +16,9 @@ from torch import Tensor, nn
 from ...core.calls import CALLS, Calls
 from ...frozen import balancing
 from ..base.layout import Layout
+from ..layers import cudnn
 from ..probing.probe import Mismatch
-from .sizes import FilledLayout, Row, Size
+from .sizes import Row, Size, layout_of_batch, layout_of_buffers
 from .state import State
 
 #: Computes the hidden states of a filled row.
@@ -65,6 +66,7 @@ class Graph:
 
     Attributes:
         row: What the forward graph reads.
+        layout: Describes that row. The graphs may read tensors that it holds.
         hidden: What the forward graph writes. The backward graph reads its gradient from there.
         trained: The indexes, among the state's tensors, of the parameters that get a gradient.
         gradients: What the backward graph writes for them.
@@ -77,6 +79,7 @@ class Graph:
     forward: torch.cuda.CUDAGraph
     backward: torch.cuda.CUDAGraph
     row: Row
+    layout: Layout
     hidden: Tensor
     trained: list[int]
     gradients: list[Tensor]
@@ -116,14 +119,17 @@ def capture(forward: Forward, state: State, row: Row, layout: Layout, size: Size
     Raises:
         Mismatch: If the pass cannot be captured. After that and any other error, the pool must not be used again.
     """
+    if size.is_rectangular:
+        cudnn.expect_recurrence(layout)
     rng_state = torch.cuda.get_rng_state(pool.device)
     with drawing_from(rng_state, pool.device):
-        hidden, grad, gradients = _eager_pass(forward, state, row, FilledLayout.of_batch(layout, size))
+        hidden, grad, gradients = _eager_pass(forward, state, row, layout_of_batch(layout, size))
 
-    graphs = torch.cuda.CUDAGraph(), torch.cuda.CUDAGraph()
-    buffers = Row(*map(torch.clone, row)), pool.for_hidden(hidden)
+    forward_graph, backward_graph = torch.cuda.CUDAGraph(), torch.cuda.CUDAGraph()
+    own_row = Row(*map(torch.clone, row))
+    buffers = own_row, layout_of_buffers(own_row, layout, size), pool.for_hidden(hidden)
     results = [pool.for_gradient(index, gradient) for index, gradient in gradients.items()]
-    graph = Graph(size, pool, *graphs, *buffers, [*gradients], results)
+    graph = Graph(size, pool, forward_graph, backward_graph, *buffers, [*gradients], results)
     _record(graph, forward, state)
 
     with drawing_from(rng_state, pool.device):
@@ -160,13 +166,12 @@ def _eager_pass(forward: Forward, state: State, row: Row, layout: Layout) -> tup
 
 def _record(graph: Graph, forward: Forward, state: State) -> None:
     pool = graph.pool
-    layout = FilledLayout.of_buffers(graph.row, graph.size)
     torch.cuda.empty_cache()  # the pool cannot take memory that the eager pass has left in the cache
     reserved = torch.cuda.memory_reserved(pool.device)
 
     with _on_aliases(state) as aliases, _counting_apart(state) as counts:
         with _capturing(graph.forward, pool):
-            hidden = forward(graph.row, layout)
+            hidden = forward(graph.row, graph.layout)
             graph.hidden.copy_(hidden.detach())
 
         with _capturing(graph.backward, pool):

@@ -1,7 +1,8 @@
 """Fills a packed row up to one of a few sizes, and describes it by tensors whose shapes depend only on that size.
 
 The fillers are copies of the row's first token, in sequences of their own. So no real token attends to them, and they
-are finite whenever the row is. Their outputs are not read, and get a zero gradient.
+are finite whenever the row is. Their outputs are not read, and get a zero gradient. A large batch of equal rows needs
+no fillers if it already has one of those sizes, as 4 rows of 2,048 tokens do.
 """
 
 import copy
@@ -21,6 +22,8 @@ from ..probing.probe import Mismatch
 
 #: With this many sizes per doubling, the fillers are about 5% of the tokens.
 _SIZES_PER_DOUBLING = 8
+#: A smaller batch of equal rows is filled too, because rows of changing lengths would often have such a size by chance.
+_FEWEST_UNFILLED = 2048
 
 
 class Size(NamedTuple):
@@ -28,11 +31,16 @@ class Size(NamedTuple):
     segments: int
     #: The keys of all segments, including those of common prefixes. It is 0 if each segment has only its own.
     keys: int
+    #: Whether the segments are rows of one length, without fillers.
+    is_rectangular: bool = False
 
     @classmethod
     def of(cls, layout: Layout) -> "Size":
         """With common prefixes, n sequences have at most 2n - 1 segments. One more is for the fillers."""
-        sequences = len(layout.sequences)
+        sequences, count = len(layout.sequences), len(layout.kept)
+        if layout.is_rectangular and _FEWEST_UNFILLED <= count == round_up(count, _SIZES_PER_DOUBLING, MIN_STEP):
+            return cls(count, sequences, 0, is_rectangular=True)
+
         segments = round_up(2 * sequences if layout.shared else sequences + 1, 4)
         tokens = round_up(_least_tokens(layout, segments), _SIZES_PER_DOUBLING, MIN_STEP)
         if not layout.shared:
@@ -44,6 +52,8 @@ class Size(NamedTuple):
         return cls(tokens, segments, keys)
 
     def holds(self, layout: Layout) -> bool:
+        if self.is_rectangular:
+            return self == Size.of(layout)
         if self.segments <= len(layout.ends) or self.tokens < _least_tokens(layout, self.segments):
             return False
         return not layout.shared or self.keys >= self.tokens + _inherited_keys(layout)
@@ -60,6 +70,9 @@ def _inherited_keys(layout: Layout) -> int:
 
 def _filled_forest(layout: Layout, size: Size) -> tuple[list[int], list[int]]:
     """Return the ends and the parents of the segments. The last has all fillers that the others do not need."""
+    if size.is_rectangular:
+        return layout.ends, layout.parents
+
     added, count = size.segments - len(layout.ends), len(layout.kept)
     ends = [*layout.ends, *range(count + 1, count + added), size.tokens]
     return ends, layout.parents + [-1] * added
@@ -112,22 +125,26 @@ class FilledLayout(Layout):
         self.device = segments.offsets.query_starts.device
         self._given = segments
 
-    @classmethod
-    def of_batch(cls, layout: Layout, size: Size) -> "FilledLayout":
-        """Describe one batch, as an eager pass would."""
-        return cls(size.tokens, Segments.of(*_filled_forest(layout, size), layout.device))
-
-    @classmethod
-    def of_buffers(cls, buffers: Row, size: Size) -> "FilledLayout":
-        """Describe any batch that is copied into these tensors. No value of one batch is passed to a kernel."""
-        keys = size.keys or size.tokens
-        offsets = Offsets(buffers.starts[0], buffers.starts[1], size.tokens, keys)
-        return cls(
-            size.tokens, Segments(offsets, buffers.keys if size.keys else None, [offsets], [size.tokens], [keys])
-        )
-
     def segments(self, device: torch.device) -> Segments:
         return self._given
 
     def to_rows(self, tokens: Tensor) -> NoReturn:
         raise Mismatch("the model's attention needs padded rows")
+
+
+def layout_of_batch(layout: Layout, size: Size) -> Layout:
+    """Describe one batch of this size, as an eager pass would."""
+    if size.is_rectangular:
+        return layout
+    return FilledLayout(size.tokens, Segments.of(*_filled_forest(layout, size), layout.device))
+
+
+def layout_of_buffers(buffers: Row, layout: Layout, size: Size) -> Layout:
+    """Describe any such batch that is copied into these tensors. No value of one batch is passed to a kernel."""
+    if size.is_rectangular:  # all such batches have the same segments
+        return layout
+
+    keys = size.keys or size.tokens
+    offsets = Offsets(buffers.starts[0], buffers.starts[1], size.tokens, keys)
+    segments = Segments(offsets, buffers.keys if size.keys else None, [offsets], [size.tokens], [keys])
+    return FilledLayout(size.tokens, segments)

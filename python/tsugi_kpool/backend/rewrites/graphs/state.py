@@ -166,7 +166,7 @@ def _autocast(state: State) -> Hashable:
 def _backends(state: State) -> Hashable:
     cuda, matmul = torch.backends.cuda, torch.backends.cuda.matmul
     reductions = matmul.allow_fp16_reduced_precision_reduction, matmul.allow_bf16_reduced_precision_reduction
-    attention = cuda.flash_sdp_enabled(), cuda.mem_efficient_sdp_enabled()
+    attention = cuda.flash_sdp_enabled(), cuda.mem_efficient_sdp_enabled(), cuda.cudnn_sdp_enabled()
     return matmul.fp32_precision, matmul.allow_fp16_accumulation, *reductions, *attention
 
 

@@ -51,6 +51,11 @@ def for_rows(query: Tensor, layout: Layout) -> AbstractContextManager[None]:
     return contextlib.nullcontext() if [*shape] == [*layout.source.shape] else avoiding()
 
 
+def expect_recurrence(layout: Layout) -> None:
+    """Decide for equal rows that are captured in a graph, which keeps the kernel of its first pass."""
+    _has_plan[layout] = layout.longest >= _LONG_ROW
+
+
 def _recurs(shape: tuple[int, int]) -> bool:
     if shape[1] < _LONG_ROW:
         return False
