@@ -1,7 +1,9 @@
 """Measures on a GPU from which width and number of tokens on int8 pays, and which matmul is the fastest there.
 
-The contest is a forward and a backward pass of a square layer with an adapter, with the host's time for its launches.
-Its verdict has a sentence for each method that loses at a size, so a layer uses the first method that has none.
+The contest is a forward and a backward pass of a square layer with an adapter. The host's time does not count,
+because a pass that it limits is replayed as a graph.
+
+The verdict has a sentence for each method that loses at a size, so a layer uses the first method that has none.
 """
 
 import bisect
@@ -27,7 +29,7 @@ TOKENS = (256, 512, 1024, 2048, 4096, 8192)
 HOPPERS = [(9, 0)]
 #: int8 rounds more, so it must be this many times as fast as 16 bits.
 _LEAST_GAIN = 1.15
-#: A later method must be this many times as fast as an earlier one. Where the host is the limit, all take alike.
+#: A later method must be this many times as fast as an earlier one. A smaller lead may be noise.
 _LEAST_LEAD = 1.05
 #: Stands for every quantized weight. Its first tokens take longer than bitsandbytes', which favors 16 bits.
 _FORMAT = "Q4_K"
@@ -104,6 +106,6 @@ def _time(device: torch.device, is_quantized: bool, width: int, tokens: int) -> 
         projection = Projection(weight, width, None, LowRank(noise(tokens, _RANK), noise(width, _RANK), 1.0))
         functions = [functools.partial(way, [projection]) for way in (*ways, _in_16_bits)]
         scales = torch.ones(width, dtype=torch.bfloat16, device=device)
-        return fastest(functions, [scales, *(noise(tokens, width) for _ in range(3))])
+        return fastest(functions, [scales, *(noise(tokens, width) for _ in range(3))], with_host=False)
     except torch.OutOfMemoryError:
         return None

@@ -16,6 +16,8 @@ from .selftest_cases import device_name, dtype_name
 #: A path is slower only above this multiple of torch's time, because its verdict is kept and a clock is noisy.
 MARGIN = 1.15
 _ROUNDS = 8
+#: The cycles for which the device waits while the host launches one function: about 1 ms.
+_LEAD = 2_000_000
 
 Dtypes = tuple[torch.dtype, ...]
 #: Maps inputs on one device to results.
@@ -62,17 +64,22 @@ def time_paths(
             yield Timing(path_name(family, dtypes), *fastest([ours, by_torch], inputs))
 
 
-def fastest(functions: Sequence[Function], inputs: Sequence[Tensor]) -> list[float]:
-    """The functions take turns, and the fastest run of each counts, because other processes may be using the device."""
-    rounds = [[_seconds(function, inputs) for function in functions] for _ in range(_ROUNDS)]
+def fastest(functions: Sequence[Function], inputs: Sequence[Tensor], with_host: bool = True) -> list[float]:
+    """The functions take turns, and the fastest run of each counts, because other processes may be using the device.
+
+    Without the host's time, the result is that of a graph, or of a pass in which the host is ahead of the device.
+    """
+    rounds = [[_seconds(function, inputs, with_host) for function in functions] for _ in range(_ROUNDS)]
     return [*map(min, zip(*rounds))]
 
 
-def _seconds(function: Function, inputs: Sequence[Tensor]) -> float:
+def _seconds(function: Function, inputs: Sequence[Tensor], with_host: bool) -> float:
     begin, end = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
-    stream = torch.cuda.current_stream(inputs[0].device)
-    begin.record(stream)
-    function(*inputs)
-    end.record(stream)
+    with torch.cuda.device(inputs[0].device):
+        if not with_host:
+            torch.cuda._sleep(_LEAD)
+        begin.record()
+        function(*inputs)
+        end.record()
     end.synchronize()
     return begin.elapsed_time(end) / 1e3

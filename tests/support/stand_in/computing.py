@@ -50,6 +50,7 @@ def start():
         _replace_kernels("bitsandbytes")
         _replace_kernels("aten").impl("_scaled_dot_product_cudnn_attention", _instead_of_cudnn, "AutogradCUDA")
     Tensor.pin_memory = _pin_memory
+    torch.cuda._sleep = lambda cycles: None
     selftest_int8.HOPPERS.clear()  # the executor lacks their instructions
     stand_in.pass_self_tests()
 
