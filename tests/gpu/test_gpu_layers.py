@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from gpu_steps import HALF, assert_as_close_as_peft, once_as, only_as, quantize, trained, worst_error
+from gpu_steps import HALF, Step, assert_as_close_as_peft, once_as, only_as, quantize, trained, worst_error
 from observed import IS_STAND_IN, calls, has_called
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen import base_layer
@@ -224,3 +224,11 @@ def test_uploading_indexes_does_not_wait_for_the_device(count):
         uploaded = upload(values, device)
         assert not torch.cuda.current_stream().query()
     assert calls.waits() == before and uploaded.cpu().equal(torch.arange(count))
+
+
+@once_as(80)
+def test_a_norm_beyond_the_offsets_of_torchs_kernel_keeps_its_own_code(monkeypatch):
+    monkeypatch.setattr(norm, "_MOST_ELEMENTS", 4096)
+    report = Step(is_large=True).compare()
+    assert not has_called("rms_norm")
+    assert "too large for torch's kernel" in str(report)

@@ -27,6 +27,7 @@ from ..probing.probe import Mismatch, functions_agree, noise
 from ..probing.twin import TwinBuilder
 
 _NO_FORMULA = Refusal("no kernel has its formula, so it only saves memory")
+_MOST_ELEMENTS = 2**31
 
 
 class Formula(NamedTuple):
@@ -124,6 +125,8 @@ def decline(formula: Formula | None, module: nn.Module, x: Tensor) -> Refusal | 
     if weight.dtype is not x.dtype:
         return Refusal("its weight and its input differ in dtype, so it only saves memory")
 
+    if not _fits_torch(x):
+        return Refusal("its input is too large for torch's kernel, so it only saves memory")
     if x.is_cpu and weight.requires_grad:
         return Refusal("its weight is trained, so it only saves memory")
     return None if not x.is_cpu or has_cpu_kernels(x, weight) else no_kernel(LORA, x)
@@ -142,9 +145,14 @@ def without_kernel(formula: Formula | None, module: nn.Module, x: Tensor) -> Ten
         return original_class(module).forward(module, x)
 
     function = present_code(module)
-    if formula and weight.shape == x.shape[-1:] and weight.dtype is x.dtype:
+    if formula and weight.shape == x.shape[-1:] and weight.dtype is x.dtype and _fits_torch(x):
         function = functools.partial(_by_torch, formula)
     return recomputed(function, (x, weight), None) if pays_off(x) else function(x, weight)
+
+
+def _fits_torch(x: Tensor) -> bool:
+    """Some versions of torch's CUDA kernel have 32-bit offsets, and then return wrong rows (pytorch#181555)."""
+    return x.is_cpu or x.numel() < _MOST_ELEMENTS
 
 
 def _by_torch(formula: Formula, x: Tensor, weight: Tensor) -> Tensor:
