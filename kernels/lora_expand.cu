@@ -223,9 +223,8 @@ TSUGI_DEVICE void lora_expand(const ExpandParams& p) {
         // Rows g and g + 8 are bytes 0 and 2 of this word, for the eight columns t of the first group of 32.
         const unsigned char* kept = p.kept;
         if (kept) {
-          const int row = warp * 16 + g;
-          // Out-of-bounds rows are never stored, so they reuse the last valid rows' bits.
-          const int block = smaller(row, last_row) / KEPT_ROWS;
+          // Out-of-bounds rows are never stored, so they reuse the last valid row's bits. Their own may be unwritten.
+          const int row = smaller(warp * 16 + g, last_row), block = row / KEPT_ROWS;
           kept += ((static_cast<long long>(column_tile) * p.w.count + k) * blocks + row0 / KEPT_ROWS + block) * 8 * KEPT_BYTES;
           kept += t / 2 * KEPT_BYTES + t % 2 * 4 + (kept_byte(row % KEPT_ROWS) & ~3);
         }
