@@ -1,6 +1,7 @@
 """``check_backend`` runs the step of a loss function or a trainer, and finds a fault of 10% in each approximation."""
 
 import copy
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -92,6 +93,23 @@ def test_rounding_of_a_mixture_covers_each_step_of_peft():
 
     assert len(set(moved)) == 4
     assert check_backend(model, BATCH).gradient_rounding == pytest.approx(max(moved))
+
+
+def test_a_first_step_that_hardly_rounds_differently_is_not_the_bound(monkeypatch):
+    """In a pretrained model, one such step can be a third as far from PEFT's as the next."""
+    move = setups.rounding_differently
+    monkeypatch.setattr(
+        setups, "rounding_differently", lambda model, seed: move(model, seed) if seed > 1 else nullcontext()
+    )
+    check = check_backend(wide_llama().bfloat16(), BATCH)
+    assert check.agrees and check.gradient_rounding > 1e-3
+
+
+def test_a_model_that_zero_has_partitioned_is_refused():
+    model = wide_llama()
+    next(model.parameters()).ds_id = 0
+    with pytest.raises(ValueError, match="ZeRO stage 3 has partitioned model"):
+        check_backend(model, BATCH)
 
 
 @pytest.mark.skipif(cpu_attention.KERNELS[torch.bfloat16] == "float32", reason="this CPU attends in float32")

@@ -58,7 +58,7 @@ def compare(runner: Runner, accelerate: Accelerate) -> BackendCheck:
             runner.step()  # which also runs the probes
         ours = runner.step()
 
-    further = [*_compare_factors(plain), *plain.audit.comparisons()]
+    further = [*_compare_factors(plain.audited, plain.peft, plain.rounded), *plain.audit.comparisons()]
     rounding = gradient_difference(plain.rounded, plain.peft)
     audited = None
     if plain.audit.has_approximated:
@@ -103,31 +103,38 @@ def _plain_steps(runner: Runner, accelerate: Accelerate) -> _Plain:
             dense = runner.step()
 
     reseeds = bool(peft.draws) and ours.draws != peft.draws  # other random numbers then count as rounding
-    rounded, losses = _round_differently(runner, peft, reseeds)
+    rounded, losses = _round_differently(runner, audited, peft, reseeds)
     typical = math.hypot(*(loss - peft.loss for loss in losses)) / math.sqrt(_LOSSES)
     return _Plain(peft, rounded, ours, audited, dense, audit, max(typical, peft.resolution / 2) / (abs(peft.loss) or 1))
 
 
-def _round_differently(runner: Runner, peft: Step, reseeds: bool) -> tuple[Step, list[float]]:
+def _round_differently(runner: Runner, ours: Step, peft: Step, reseeds: bool) -> tuple[Step, list[float]]:
     """Return a differently rounded step of PEFT, and several such losses.
 
-    In a mixture, rounding sends a few tokens to other experts, which moves the gradient much more in some steps than in
-    others. So there, the step is the farthest of several.
+    A few values can decide the rounding, which then varies severalfold between steps. In a mixture, they send tokens to
+    other experts, and a pretrained model has outliers. So the step is the farthest of several in a mixture, and
+    wherever the first one does not explain our difference.
     """
-    has_experts = any(is_experts(type(module)) for module in runner.model.modules())
     with setups.rounding_differently(runner.model, 1):
         farthest = runner.step(1 if reseeds else 0)
     losses = [farthest.loss]
 
+    has_experts = any(is_experts(type(module)) for module in runner.model.modules())
+    needs_several = has_experts or runner.ranks.any(not _explains(ours, peft, farthest))
     for seed in range(2, _LOSSES + 1):
         with setups.rounding_differently(runner.model, seed):
-            if not has_experts:
+            if not needs_several:
                 losses.append(runner.loss(seed if reseeds else 0))
                 continue
             step = runner.step(seed if reseeds else 0)
         losses.append(step.loss)
         farthest = max(farthest, step, key=lambda each: gradient_difference(each, peft))
     return farthest, losses
+
+
+def _explains(ours: Step, peft: Step, rounded: Step) -> bool:
+    is_close = gradient_difference(ours, peft) <= gradient_bound(gradient_difference(rounded, peft))
+    return is_close and all(each.difference <= each.bound for each in _compare_factors(ours, peft, rounded))
 
 
 def _compare_approximations(plain: _Plain, rounding: float) -> Iterator[Comparison]:
@@ -137,9 +144,8 @@ def _compare_approximations(plain: _Plain, rounding: float) -> Iterator[Comparis
     yield Comparison("size of its gradient", scale_difference(plain.audited, plain.dense), bound)
 
 
-def _compare_factors(plain: _Plain) -> Iterator[Comparison]:
+def _compare_factors(ours: Step, peft: Step, rounded: Step) -> Iterator[Comparison]:
     """One wrong layer hardly shows in the whole gradient, and neither do all A while B is small."""
-    peft, rounded, ours = plain.peft, plain.rounded, plain.audited
     for factor in "AB":
         names = [name for name in peft.gradients if f"lora_{factor}" in name or f"lora_embedding_{factor}" in name]
         if not any(peft.gradients[name].any() for name in names):
