@@ -25,7 +25,7 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed, memory and loss"
-	@echo "make test          lints and the short tests, in about 6 minutes once set up"
+	@echo "make test          lints and the short tests, in 6 to 17 minutes on two cores once set up"
 	@echo "make test-long     the rest of CI: the long tests, the CUDA kernels, the site, and a sample of PEFT's LoRA suite"
 	@echo "make test-all      both, with every case of the sweeps, a small run of each benchmark, and the fuzzers"
 	@echo "make test-latest   the manual's recipes on the newest torch, transformers, PEFT and TRL (downloads about 3 GB)"

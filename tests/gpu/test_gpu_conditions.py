@@ -172,6 +172,7 @@ def test_odd_widths_strides_and_addresses(width, rank, dtype, has_float32_adapte
     move_into_one_buffer(trained(ours))
     use_backend(ours, "tsugi")
     x, grad = (torch.randn(19 if IS_STAND_IN else 515, size).to("cuda", dtype) for size in (width, width + 8))
+    grad /= 64  # the sum over equal rows would overflow float16
 
     def results(model, x, grad):
         x = x.detach().requires_grad_()
@@ -258,7 +259,10 @@ LARGE = {
 @pytest.mark.xdist_group("much memory")
 @pytest.mark.parametrize("name", LARGE)
 def test_tensors_beyond_32_bit_offsets(name):
-    """Rows on both sides of that limit have labels. PEFT and float32 compute only those rows."""
+    """Rows on both sides of that limit have labels. Float32 computes only those rows.
+
+    With large queries PEFT computes all, so that a fault of torch's own attention shows in the reference.
+    """
     if torch.cuda.get_device_properties(0).total_memory < 70e9:
         pytest.skip("it needs 70 GB")
     family, fields, lora = LARGE[name]
@@ -266,7 +270,7 @@ def test_tensors_beyond_32_bit_offsets(name):
     batch = on_gpu(random_batch(136, 256))
     labeled = {key: torch.cat([value[:2], value[-6:]]) for key, value in batch.items()}
     batch["labels"][2:-6] = -100
-    of_peft = step(model, labeled)
+    of_peft = step(model, batch if name == "queries" else labeled)
     wanted = step(exact.cuda(), labeled, dtype=torch.float32)
 
     use_backend(model, packing=False, logits=True)

@@ -1,5 +1,6 @@
 """With each kind of dropout, a step on CUDA has the gradient that PEFT gives for the same masks."""
 
+import contextlib
 import copy
 import functools
 
@@ -8,6 +9,7 @@ import torch
 import transformers
 from peft import LoraConfig, get_peft_model
 from torch import nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from gpu_steps import (
     IS_T4,
@@ -19,6 +21,7 @@ from gpu_steps import (
     loss_and_gradients,
     paths_of_a_real_model,
 )
+from observed import IS_STAND_IN
 from tsugi_kpool import ops, reference, use_backend
 from tsugi_kpool.backend.rewrites.packing.batch import Batch
 
@@ -41,34 +44,45 @@ MODELS = {
 }
 
 
-def drop_as_the_backend(name, p, layout, x):
-    """Draw a mask for the tokens that the backend computes, and with its kernels' generator where it uses that."""
+def drop_as_the_backend(name, p, layout, dtypes, x):
+    """Draw a mask for the tokens that the backend computes, and with its kernels' generator where it uses that.
+
+    A device's mask depends on the dtype. So all passes use the one that a layer has first seen.
+    """
     is_packed = layout is not None and "bert.embeddings" not in name
     shape = (1, len(layout.kept), x.shape[2]) if is_packed else x.shape
     if "lora_dropout" in name and not IS_T4:
         rng = ops.draw_rng(x.device).cpu()
         factors = reference.dropout_factors(rng, shape[0] * shape[1], shape[2], p, torch.float32).view(shape).cuda()
     else:
-        factors = nn.functional.dropout(torch.ones(shape, device="cuda"), p)
+        factors = nn.functional.dropout(torch.ones(shape, device="cuda", dtype=dtypes.setdefault(name, x.dtype)), p)
+        factors = factors.bool() / (1 - p)
     return (x * (layout.unpack(factors) if is_packed else factors)).to(x.dtype)
 
 
-def by_peft(model, batch, layout, autocast):
+def by_peft(model, batch, layout, dtypes, autocast):
     dropouts = {name: module for name, module in model.named_modules() if isinstance(module, nn.Dropout)}
     for name, module in dropouts.items():
-        module.forward = functools.partial(drop_as_the_backend, name, module.p, layout)
+        module.forward = functools.partial(drop_as_the_backend, name, module.p, layout, dtypes)
     results = loss_and_gradients(model, batch, autocast)
     for module in dropouts.values():
         del module.forward
     return results
 
 
+def same_masks_in_attention(kind):
+    """On a device, each fused kernel draws its own masks, and float32 takes another one than 16 bits do."""
+    return contextlib.nullcontext() if IS_STAND_IN or "LoRA" in kind else sdpa_kernel(SDPBackend.MATH)
+
+
 def compare(kind, is_packed, reentrant):
     (model, exact), batch = MODELS[kind](), batch_of("prefixes")
     layout = Batch(batch, True).row_layout(model.device, False, None) if is_packed else None
-    want, of_peft = by_peft(exact.cuda(), batch, layout, False), by_peft(model, batch, layout, True)
+    dtypes = {}
+    with paths_of_a_real_model(), same_masks_in_attention(kind):
+        of_peft = by_peft(model, batch, layout, dtypes, True)
+        want = by_peft(exact.cuda(), batch, layout, dtypes, False)
 
-    with paths_of_a_real_model():
         report = use_backend(model, **LEAN if is_packed else {})
         assert_as_close_as_peft(loss_and_gradients(model, batch), of_peft, want)
         model.gradient_checkpointing_enable({"use_reentrant": reentrant})
