@@ -57,7 +57,7 @@ PARTS = {
     "finetuning.gguf.": "errors families text read write",
     "backend.": "core frozen lora rewrites report subclasses merged injection swap check",
     "backend.rewrites.": "base probing layers packing graphs head generation table backbones decisions planning "
-    "reading other_models passes hint int8_forward compiled model installation",
+    "reading other_models passes hint int8_forward compiled model walks installation",
     "data.": "rows files dialogue questions tokens examples",
     "ops::": "scratch arguments activations lora layers experts head decode sync",
 }
@@ -65,7 +65,15 @@ UTILITIES = {"util", "_version"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
 #: Members of named tuples, torch and PEFT, whose names begin with an underscore too.
-FOREIGN = {"_asdict", "_enable_peft_forward_hooks", "_fields", "_is_any_autocast_enabled", "_replace", "_version"}
+FOREIGN = {
+    "_asdict",
+    "_enable_peft_forward_hooks",
+    "_fields",
+    "_is_any_autocast_enabled",
+    "_replace",
+    "_sleep",
+    "_version",
+}
 
 
 def violations(graph: dict[str, set[str]]) -> list[str]:
