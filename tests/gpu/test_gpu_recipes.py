@@ -73,7 +73,7 @@ def first_gradients(run):
 # ---- the manual ------------------------------------------------------------------------------------------------------
 
 
-def run_snippet(page, text):
+def run_snippet(page, text, lora_dropout=0.0):
     base = transformers.AutoModelForCausalLM.from_pretrained(NAME, dtype=HALF, device_map="cuda")
     names = {
         "base": base,
@@ -82,7 +82,7 @@ def run_snippet(page, text):
         "texts": Dataset.from_dict({"prompt": PROMPTS, "completion": [" Yes it is."] * 8}),
         "pairs": Dataset.from_dict({"prompt": PROMPTS, "chosen": [" Yes it is."] * 8, "rejected": [" No."] * 8}),
     }
-    exec(block_with(page, text), names)
+    exec(block_with(page, text).replace("LoraConfig(", f"LoraConfig({lora_dropout=}, "), names)
 
 
 @contextlib.contextmanager
@@ -130,9 +130,8 @@ def test_trls_head_gives_the_same_gradients_with_dropout_and_keeps_scaled_logits
     pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
     if IS_STAND_IN:  # where Triton's interpreter is slow
         monkeypatch.setattr("trl.kernels.chunked_logprob._TRITON_AVAILABLE", False)
-    monkeypatch.setattr(peft, "LoraConfig", functools.partial(peft.LoraConfig, lora_dropout=0.2))
     save("granite", num_hidden_layers=1, logits_scaling=logits_scaling)
-    run = functools.partial(run_snippet, "recipes.md", "SFTTrainer(")
+    run = functools.partial(run_snippet, "recipes.md", "SFTTrainer(", lora_dropout=0.2)
 
     with mock.patch.object(trl_head, "_fused_caller", return_value=None):
         of_trl = first_gradients(run)
