@@ -1,7 +1,7 @@
 """Faster forms of the two methods with which ``Trainer`` walks over all modules in every pass.
 
 It has just waited for the loss at those times, so the GPU is idle. With LoRA, a model has thousands of modules, and
-these walks take longer than an H200 needs for a small batch.
+each walk takes several milliseconds.
 """
 
 import functools
