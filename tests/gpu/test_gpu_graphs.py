@@ -146,6 +146,15 @@ def test_equal_rows_of_a_usual_size_get_no_fillers_and_a_graph_of_their_own(step
     assert replays(pair.report) == 2
 
 
+@once_as(80)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("checkpointing", ["plain", "reentrant"])
+def test_a_graph_of_equal_rows_draws_the_masks_of_an_eager_pass(checkpointing, monkeypatch):
+    pair = captured_on_equal_rows(Step(lora=dict(lora_dropout=0.3), checkpointing=checkpointing), monkeypatch)
+    assert_equal_within_rounding(*pair.steps(equal_rows(7)))
+    assert replays(pair.report) == 2
+
+
 @only_as(90)
 def test_a_graph_of_long_rows_takes_cudnn_where_new_shapes_avoid_it(monkeypatch):
     monkeypatch.setattr(cudnn, "_LONG_ROW", 32)
