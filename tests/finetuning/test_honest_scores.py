@@ -149,4 +149,4 @@ def test_pairs_are_compared_with_the_untrained_cosine(train, bert, capsys):
     ]
 
     result = train(bert, rows, verbose=True)
-    assert result.scores["cosine"].spearman > 0.99 and "tune-an-embedding-model" in capsys.readouterr().out
+    assert result.scores["cosine"].spearman > 0.99 and "examples/embeddings.py" in capsys.readouterr().out
