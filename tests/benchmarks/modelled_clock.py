@@ -23,7 +23,7 @@ DEVICE = kernel_model.DEVICES[GPU]
 KERNELS = machine_code.built("lora_", DEVICE.architecture)
 
 
-def seconds(function, inputs):
+def seconds(function, inputs, with_host):
     if function is not selftest_families.lora or inputs[0].dtype is not torch.bfloat16:
         events = trace.Trace(trained_share=1.0).record(lambda: function(*inputs))
         return sum(event.cost.seconds(roofline.GPUS[GPU]) for event in events)

@@ -184,7 +184,7 @@ def check_the_self_test_times_each_path_with_a_margin():
     device, right = torch.device("cuda:0"), selftest_cases.Verdict(None, True)
     assert {timing[1:] for timing in selftest_families.time_family(device, "LoRA")} == {(1e-3, 1e-3)}
 
-    def seconds(function, inputs):
+    def seconds(function, inputs, with_host):
         is_ours = getattr(function, "func", function).__name__ in ("lora", "gated", "rope", "loss")
         return (3e-4 if inputs[0].dtype is torch.float16 else 2.2e-4) if is_ours else 2e-4
 
