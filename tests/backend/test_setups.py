@@ -2,10 +2,12 @@
 
 import dataclasses
 import importlib.util
+import platform
 import warnings
 from unittest import mock
 
 import peft
+import psutil
 import pytest
 import torch
 import transformers
@@ -17,6 +19,7 @@ from support.setup_gains import COLUMNS, GAINS
 from support.setup_steps import SETUPS, Setup, adapters_of, save_model, train
 from support.sync_worker import launch
 from tsugi_kpool import check_backend
+from tsugi_kpool.backend.core import sharding
 from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
 from tsugi_kpool.ops import autograd
 
@@ -118,8 +121,8 @@ def with_adam(rank, folder, ranks, out, checkpoint=None):
     saving = dict(output_dir=out, save_strategy="steps", save_steps=2, max_steps=4)
     arguments = dict(optim="adamw_torch", learning_rate=0.01, per_device_train_batch_size=8 // ranks)
     # With PEFT too, gloo aborts while accelerate gathers a full state.
-    sharding = dict(fsdp=True, fsdp_config=dict(version=2, state_dict_type="SHARDED_STATE_DICT"))
-    setup = dataclasses.replace(SETUPS["FSDP2"], arguments=sharding | saving | arguments)
+    fsdp = dict(fsdp=True, fsdp_config=dict(version=2, state_dict_type="SHARDED_STATE_DICT"))
+    setup = dataclasses.replace(SETUPS["FSDP2"], arguments=fsdp | saving | arguments)
     return train(setup, folder, True, checkpoint=checkpoint).update
 
 
@@ -131,9 +134,30 @@ def test_fsdp2_resumes_on_another_number_of_ranks(tmp_path):
     assert error(resumed, whole) < 1e-3
 
 
-def after_the_engine(rank, folder):
-    from tsugi_kpool.backend.core import sharding
+def share_that_is_returned():
+    """Free every other one of some tensors of a projection's size, so that none ends the heap."""
+    torch.empty(2**24, dtype=torch.uint8)  # after which glibc takes smaller tensors from its heap
+    tensors = [torch.ones(2**23, dtype=torch.uint8) for _ in range(32)]
+    before = psutil.Process().memory_info().rss
+    del tensors[::2]
+    return (before - psutil.Process().memory_info().rss) / 2**27
 
+
+def returned_after_training(rank, folder):
+    """The model counts as large only on rank 1."""
+    if rank == 1:
+        sharding._MANY_PARAMETERS = 1000
+    train(SETUPS["FSDP2 at load"], folder, True)
+    return share_that_is_returned()
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators leave no such gaps")
+def test_only_a_large_sharded_model_returns_freed_tensors_to_the_system(tmp_path):
+    of_small, of_large = launch(2, returned_after_training, save_model(tmp_path), timeout=600)
+    assert of_small < 0.2 and of_large > 0.5
+
+
+def after_the_engine(rank, folder):
     sharding.gather_by_blocks = lambda backbone: None
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

@@ -1,6 +1,7 @@
 """What differs between Linux, macOS and Windows."""
 
 import contextlib
+import ctypes
 import io
 import os
 import platform
@@ -29,6 +30,7 @@ _WINDOWS_CRASHES = {
     0xC0000409: "an abort",
 }
 _RETRY_DELAYS_S = (0.001, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
+_M_MMAP_THRESHOLD = -3  # malloc.h: the size from which an allocation is mapped by itself
 _SIOCGIFADDR = 0x8915  # linux/sockios.h: the IPv4 address of an interface
 _LINK_LOCAL = 0x20  # IPv6 link-local scope; such an address needs an interface suffix
 
@@ -76,6 +78,18 @@ def nvidia_driver() -> str:
             return f"nvcuda.dll of {Path(os.environ['SYSTEMROOT'], 'System32', 'nvcuda.dll').stat().st_mtime:.0f}"
         return _LINUX_DRIVER.read_text().partition("\n")[0]
     return ""
+
+
+# ---- memory ----------------------------------------------------------------------------------------------------------
+
+
+def map_large_allocations() -> None:
+    """Make each large tensor return to the system when it is freed, in the whole process. New tensors get slower.
+
+    glibc cannot reuse a freed tensor's aligned memory for one of the same size, which wastes a third of its heap.
+    """
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 2**22)
 
 
 # ---- processes and shells --------------------------------------------------------------------------------------------

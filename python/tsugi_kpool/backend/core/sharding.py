@@ -10,10 +10,13 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
+from ...util import system
 from .calls import DecoderCalls
 
 #: Parts of the qualified names of the hooks that gather and free weights. DeepSpeed hides some in a profiler's wrapper.
 _HOOKS = ("FSDPState", "_register_group_forward_hooks", "DeepSpeedZeRoOffload", "instrument_w_nvtx")
+#: From so many parameters on, the gaps that gathered weights leave in the heap matter more than the time to map them.
+_MANY_PARAMETERS = 2**29
 _KINDS = ("_forward_pre_hooks", "_forward_hooks")
 
 
@@ -63,6 +66,14 @@ def whole(weight: Tensor) -> Tensor:
     if not is_shard(weight):
         return weight
     return nn.Parameter(weight.detach().full_tensor(), requires_grad=False)  # type: ignore[attr-defined]
+
+
+def prevent_gaps_in_heap(backbone: nn.Module) -> None:
+    """On the CPU, the memory of a gathered block would stay with the process after FSDP2 has freed it."""
+    if not (is_under_fsdp(backbone) and next(backbone.parameters()).is_cpu):
+        return
+    if sum(each.numel() for each in backbone.parameters()) >= _MANY_PARAMETERS:
+        system.map_large_allocations()
 
 
 def gather_by_blocks(backbone: nn.Module) -> None:

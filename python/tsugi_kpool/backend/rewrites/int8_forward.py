@@ -72,6 +72,7 @@ def probe_if_sharded(model: PreTrainedModel, calls: DecoderCalls) -> None:
     if not (sharding.is_under_fsdp(backbone) and torch.is_grad_enabled()) or setting == "off" or _was_sharded(model):
         return
 
+    sharding.prevent_gaps_in_heap(backbone)
     modules, decisions = decide_backbone(backbone, model.device)
     if not decisions.first_foreign(*SHARED_CODE):
         refusal = _refuse_model(model) if _may_gain_when_sharded(model, modules) else _SHARDED

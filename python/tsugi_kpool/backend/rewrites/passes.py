@@ -71,6 +71,7 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
     if decisions.is_recurrent and torch.is_grad_enabled():
         _warn_of_leaking_state(calls, inputs)
     sharding.warn_if_gathered_in_parts(modules, calls)
+    sharding.prevent_gaps_in_heap(backbone)
     suggest_other_models(backbone, calls)
 
     planner = Planner(backbone, decisions, inputs, caller, device)

@@ -1,9 +1,7 @@
 """Choose the tokens per forward pass and gradient checkpointing from the device's free memory."""
 
-import ctypes
 import inspect
 import os
-import platform
 import weakref
 from typing import Any, NamedTuple
 
@@ -16,6 +14,7 @@ from ...backend.frozen import read_ahead
 from ...backend.frozen.stored_weight import is_stored
 from ...backend.rewrites.head.chunks import chunk_rows
 from ...comm.base_model import was_decoded
+from ...util import system
 from ..config import FinetuneConfig
 from . import passes
 from .batches import Collator
@@ -65,9 +64,8 @@ class MemoryPlan:
         tokens = min(passes.rounded_down(fitting), max_pass_tokens(device, sparsity))
         collator.max_tokens = config.micro_batch_tokens or tokens
         usual = longest if sparsity == 1 else max(longest, min(step_tokens, collator.max_tokens))
-        if is_cpu and platform.libc_ver()[0] == "glibc" and saved * usual > 2**30:
-            # glibc cannot reuse a freed tensor's aligned memory for one of the same size, which wastes a third of its heap.
-            ctypes.CDLL(None).mallopt(-3, 2**22)  # M_MMAP_THRESHOLD: map large tensors instead
+        if is_cpu and saved * usual > 2**30:
+            system.map_large_allocations()
 
     def __str__(self) -> str:
         checkpointing = ", with --gradient-checkpointing" * self.is_checkpointed
