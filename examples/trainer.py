@@ -5,7 +5,6 @@ torchrun --nproc-per-node 2 examples/trainer.py
 
 from __future__ import annotations
 
-import tempfile
 from pathlib import Path
 
 import torch
@@ -43,6 +42,7 @@ def make_trainer(folder: Path, steps: int) -> Trainer:
         eval_steps=steps // 2,
         logging_steps=steps // 4,
         report_to=[],
+        use_cpu=not torch.cuda.is_available(),  # or Trainer would not divide the data among CPU processes
     )
     data, held_out = sequences(128), sequences(16)
     return Trainer(model=model, args=args, train_dataset=data, eval_dataset=held_out, callbacks=[KPoolCallback()])
@@ -63,5 +63,4 @@ def main(folder: Path, steps: int = 40) -> tuple[float, float, float]:
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as temporary:
-        main(Path(temporary))
+    main(Path("trainer-out"))  # all ranks resume from this folder

@@ -10,6 +10,7 @@ import sys
 import pytest
 import torch
 import torch.distributed as dist
+from transformers import TrainingArguments
 
 import tsugi_kpool
 from support import forked
@@ -47,6 +48,15 @@ def test_attach_warns_without_a_process_group(page, variable, tmp_path, monkeypa
         exec("attach(model).close()", names)
 
 
+@pytest.mark.long("starts ranks")
+def test_trainer_without_use_cpu_is_refused_on_ranks(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    name = next(name for name in DISTRIBUTED if "SyncCallback(" in BLOCKS[name][2])
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    for rank in forked.run_ranks(2, __file__, name, "without use_cpu"):
+        assert rank.returncode and "all 2 ranks the same batches. Pass use_cpu=True" in rank.stderr, rank.stderr
+
+
 def train_and_keep_attached(names):
     dist.init_process_group()
     model, opt = names["model"], names["opt"]
@@ -65,7 +75,10 @@ def rank_main(name, stage):
     if stage == "save":
         block = next(block for other, _, block in BLOCKS.values() if other == page and "sync.save" in block)
 
-    names = make_names(page, block if "Trainer" in block else "")
+    if stage == "without use_cpu":
+        names = make_names(page, "") | {"args": TrainingArguments("out", max_steps=4, report_to=[])}
+    else:
+        names = make_names(page, block if "Trainer" in block else "")
     names["loader"] = list(names["loader"])[rank::2]
     torch.manual_seed(rank)
     if not TRAINS.search(block):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import re
 from pathlib import Path
 
@@ -94,6 +95,15 @@ def test_trainer_learns_and_resumes_bit_for_bit(tmp_path):
     before, after, again = load("trainer").main(tmp_path, steps=24)
     assert after < before - 0.1
     assert again == after
+
+
+def test_trainer_divides_its_rows_among_ranks(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    first, second = forked.run_ranks(2, FOLDER / "trainer.py")
+    assert first.returncode == second.returncode == 0, first.stderr + second.stderr
+
+    state = json.loads(Path("trainer-out/checkpoint-40/trainer_state.json").read_text())
+    assert state["epoch"] == 40 * 2 * 8 / 128
 
 
 def test_lightning_resumes_bit_for_bit():

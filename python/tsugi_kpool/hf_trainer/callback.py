@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch.distributed as dist
 from accelerate.utils import DistributedType
 from torch import Tensor, nn
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -20,6 +21,7 @@ from ..handle.base import Pool, loss_in
 from ..handle.registry import find_pool
 from ..sync.collective import CollectiveSync
 from ..sync.handle import Sync
+from ..util.launchers import size_variable
 from ..util.warn import warn_user
 from ..util.wrappers import unwrap
 from .local_steps import LocalSteps, calling_trainer, hint_of_steering, hint_of_waiting, steering_callback
@@ -437,6 +439,12 @@ def _check_supported(args: TrainingArguments, optimizer: Any) -> None:
         raise ValueError(
             f"SyncCallback: n_gpu is {args.n_gpu}, so Trainer would copy the model in every step (DataParallel). Start "
             "one process per GPU with torchrun, or select one with CUDA_VISIBLE_DEVICES"
+        )
+    has_other_ranks = size_variable() and dist.is_available() and dist.is_initialized()
+    if has_other_ranks and args.device.type == "cpu" and args.world_size == 1 and not args.use_cpu:
+        raise ValueError(
+            "SyncCallback: use_cpu is False although there is no GPU, so Trainer would give all "
+            f"{dist.get_world_size()} ranks the same batches. Pass use_cpu=True to the training arguments"
         )
     kind = optimizer.accelerator_state.distributed_type
     if kind in (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM):
